@@ -4,8 +4,8 @@
 //! additional records, without the cost of starting and ending. The client is this program's own `load` command. Either
 //! the broker or the client runs under valgrind, and the other one without it.
 //!
-//! The work of the kernel (`read`, `write`, waking up) is not counted. It is most of the cost that these counts leave
-//! out.
+//! Only the instructions and allocations of the two programs are counted. The kernel also works for each record (it
+//! reads, writes and wakes up threads). This work is most of the cost that is not counted.
 
 use std::fmt;
 use std::path::Path;
@@ -34,7 +34,7 @@ struct Work {
     title: &'static str,
     /// The flags of the `load` command that select this work.
     flags: &'static [&'static str],
-    /// Whether reading is counted. The records are then sent once and read repeatedly.
+    /// Whether the cost of reading is counted. If so, the records are sent only once, and are read repeatedly.
     is_reading: bool,
 }
 

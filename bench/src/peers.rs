@@ -64,7 +64,8 @@ pub trait Publisher {
         true
     }
 
-    /// Starts to remember where each record is stored, if acknowledgements say so.
+    /// From now on, remembers the partition and offset of each acknowledged record, if the server's acknowledgements
+    /// contain them.
     fn keep_places(&mut self) {}
 
     /// Returns where the records are stored, in the order in which they were sent and acknowledged.

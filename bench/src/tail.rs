@@ -7,8 +7,8 @@
 //! run and must then receive all records that it missed, from the disk. The publisher checks the topic and offset of
 //! each acknowledgement, and the module `order` checks each delivery.
 //!
-//! Everything runs in one thread, as in every other row. The figures of each second are collected in the same thread,
-//! and the time for that is part of the latencies.
+//! The sender and the subscribers run in one thread, as in the other measurements of the bench. The same thread
+//! collects the figures of each second, and the time for that is part of the latencies.
 
 mod clerk;
 

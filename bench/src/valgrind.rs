@@ -1,7 +1,8 @@
 //! Runs a process under valgrind and reads the counts that valgrind prints at the end.
 //!
-//! Most virtual machines have no hardware counters. valgrind executes the program itself, about fifty times slower, and
-//! counts exactly. The kernel's work for the program is not counted.
+//! Most virtual machines have no hardware counters for instructions. valgrind needs none, because it simulates a
+//! processor that runs the program. The program is then about fifty times slower, but the counts are exact. The
+//! kernel's work for the program is not counted.
 
 use std::fs;
 use std::net::SocketAddr;

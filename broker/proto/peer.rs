@@ -137,7 +137,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("aklight.peer.v1.Peer", "Call"));
             self.inner.unary(req, path, codec).await
         }
-        /// Messages as they come, an answer for each in the same order. One that is not `body` is the last.
+        /// Sends a stream of messages. The receiver replies to each of them, in the same order. If a reply
+        /// is not a `body` but an error (`refused` or `unknown`), no further replies follow.
         pub async fn stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Envelope>,
@@ -188,7 +189,8 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Messages as they come, an answer for each in the same order. One that is not `body` is the last.
+        /// Sends a stream of messages. The receiver replies to each of them, in the same order. If a reply
+        /// is not a `body` but an error (`refused` or `unknown`), no further replies follow.
         async fn stream(
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,

@@ -40,8 +40,8 @@ use crate::runtime;
 /// logs, listeners, connections to other brokers, and files of the runtime.
 const OTHER_FILES: u64 = 256;
 
-/// How long the HTTP server may take to stop, and after it the server for other brokers. The waits are short, because
-/// containers are killed if they do not stop in time.
+/// The maximum time that a shutdown waits for the HTTP server to stop, and then again for the server for other brokers.
+/// It is short, because containers are killed if they do not stop in time.
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections that the kernel queues until the broker accepts them. It equals the default limit

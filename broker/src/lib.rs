@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! doors/line   the line protocol over TCP    ┐
-//! doors/http   HTTP and the page             ├─▶ store
+//! doors/http   HTTP and the web page         ├─▶ store
 //! doors/peer   gRPC between brokers          ┘
 //! broker       starts and stops everything, in order
 //! ```

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// How often the number of ended connections is checked.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// The number of connections that must end between two checks to postpone the return of memory.
+/// If at least this number of connections end between two checks, the return of memory is postponed.
 const CROWD: u64 = 256;
 
 /// The number of connections of all kinds that have ended.

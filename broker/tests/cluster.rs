@@ -12,8 +12,8 @@ use support::{BrokerProcess, wait_for, wait_until};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
-/// Twice the time within which the protocol answers a PRODUCE without a majority, because the
-/// machine may be busy.
+/// The time limit for the answer to a PRODUCE without a majority. It is about twice the time that
+/// PROTOCOL.md states, because the machine may be busy.
 const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 
 #[test]
@@ -27,7 +27,8 @@ fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
     let (status, text) = cluster.get(1, "/cluster");
     assert_eq!(status, 503, "{text}");
     assert!(text.contains("\"error\":\"this broker is starting"), "{text}");
-    // Clients of the line protocol get this error too. They are not left without an answer.
+    // Clients of the line protocol are also told that the broker is starting. They do not have to
+    // wait without an answer.
     let mut nc = cluster.nc(1);
     let told = nc.line().expect("a line");
     assert!(told.starts_with("ERR|unavailable|this broker is starting"), "{told}");
@@ -84,7 +85,7 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
         nc.refused(command, "unavailable");
         assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", asked.elapsed());
     }
-    // A client that continues to send without waiting for the answer gets the error too.
+    // A client that continues to send without waiting for the answer gets `unavailable` too.
     let mut steady = cluster.nc(3);
     let pace = Some(Duration::from_millis(300));
     steady.socket.set_read_timeout(pace).expect("a timeout");

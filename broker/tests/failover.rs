@@ -114,8 +114,8 @@ fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
     let mut nc = cluster.nc(at);
     assert_eq!(nc.ask("REGISTER_CONSUMER|reader|1"), "OK|0:0");
     fault("isolate");
-    // This is like a consumer that reads a record at another broker, and acknowledges it at this
-    // one, where the record is not stored yet.
+    // A consumer may read a record at one broker and acknowledge it at another one. Here, the
+    // isolated broker gets the acknowledgement before it has the record.
     let mut producer = cluster.nc(leader);
     wait_for("the others take records", || producer.ask("PRODUCE|t|k|v") == "ACK|t|0|0");
     nc.refused("ACK|t|0|0", "unavailable");

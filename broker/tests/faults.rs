@@ -142,7 +142,7 @@ fn a_client_that_never_reads_is_cut_off_and_holds_nobody_up() {
     let (mut quick, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(quick.ask("SUBSCRIBE|#"), "OK");
     let payload = "x".repeat(100_000);
-    // These records are larger than the kernel's buffers of one connection.
+    // All these records together are larger than the kernel's buffers of one connection.
     for n in 0..300 {
         assert!(producer.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
         assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));

@@ -1,4 +1,4 @@
-//! Tests the HTTP interface to the records, and the page. There is one test for each rule.
+//! Tests the HTTP interface to the records, and the web page. There is one test for each rule.
 
 mod support;
 
@@ -239,7 +239,7 @@ fn both_directions_are_told_from_minutes_and_up_to_now() {
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
-    // At first, the producer did not measure the two directions separately.
+    // At first, the producer did not measure received and sent bytes separately.
     let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
     let since = json!({"ts": minute(3), "value": 7, "min": 1, "max": 9, "count": 60,
         "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
@@ -537,8 +537,8 @@ fn containers_have_the_names_that_dashboards_ask_for() {
     }
 }
 
-/// The topics of a machine that a user has hidden exist as long as their records, but they are not
-/// shown.
+/// When a user has told the broker to forget a machine, the topics of that machine are not shown,
+/// although their records are still stored.
 #[test]
 fn a_machine_that_is_forgotten_has_no_containers_until_it_sends_again() {
     let (_folder, broker) = broker();
@@ -756,7 +756,8 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     assert_eq!(status, 400);
 }
 
-/// The description contains every `.route("…", get(…))` of the sources, and no other route.
+/// The description of the HTTP interface (`/openapi.json`) contains every `.route("…", get(…))` of
+/// the sources, and no other route.
 #[test]
 fn the_description_names_every_route() {
     let (_folder, broker) = broker();

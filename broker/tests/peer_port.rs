@@ -79,8 +79,8 @@ fn vote(term: u64, broker: u64, is_committed: bool) -> Vec<u8> {
     [&term.to_le_bytes()[..], &broker.to_le_bytes(), &[u8::from(is_committed)]].concat()
 }
 
-/// Encodes a request for a vote. It claims that its log is newer than any other, and that the
-/// leader ordered the election.
+/// Encodes a request for a vote. The request claims that the sender's log is newer than any other,
+/// and that the leader ordered the election.
 fn vote_request(term: u64, from: u64) -> Vec<u8> {
     let newest = [&[1][..], &(1_u64 << 40).to_le_bytes(), &(1_u64 << 40).to_le_bytes()].concat();
     [vote(term, from, false), newest, vec![1]].concat()

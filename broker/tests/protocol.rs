@@ -255,8 +255,8 @@ fn produce_once_appends_once_whatever_the_connection() {
     assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
     let first = nc.ask("PRODUCE_ONCE|10000|t|k|v");
     assert_eq!(nc.ask("PRODUCE_ONCE|10000|t|k|v"), first);
-    // A sequence may be far below the highest one. Otherwise one huge sequence would block all
-    // others.
+    // A sequence number may be far below the highest one that the producer has used. Otherwise, a
+    // producer that once used a huge number could not use any lower one.
     let second = nc.ask("PRODUCE_ONCE|1|t|k|v");
     assert!(second.starts_with("ACK|t|1|"));
     assert_eq!(nc.ask("PRODUCE_ONCE|1|t|k|v"), second);
@@ -520,7 +520,8 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
     let mut nc = broker.connect();
     nc.send("SUBSCRIBE|t");
     nc.expect("OK");
-    // These are far more records than the broker answers after one read, so its input never pauses.
+    // The client sends far more records than the broker answers after one read from the connection.
+    // So the broker always has more input to read.
     let writer = nc.socket.try_clone().expect("cloned");
     let sender = std::thread::spawn(move || {
         let mut lines = String::new();

@@ -79,7 +79,8 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
 /// does not read from the connection.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
-    /// Less than the time for which a request may wait because too many others are in progress.
+    /// The time limit for an answer. It is shorter than the time for which a request may wait
+    /// because too many others are in progress.
     const SOON: Duration = Duration::from_secs(8);
     let (_folder, broker) = started_with(&[]);
     let mut nc = broker.connect();

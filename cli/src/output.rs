@@ -68,7 +68,8 @@ pub struct Output {
 }
 
 impl Output {
-    /// Creates an output that prints to standard output, with colours only where they are wanted.
+    /// Creates an output that prints to standard output. `anstream` decides from the terminal and from environment
+    /// variables such as `NO_COLOR` whether colours are printed.
     pub fn new(args: &OutputArgs) -> Self {
         let stream = anstream::stdout();
         Self { format: args.output, stream, topic_width: 0, has_times: false }

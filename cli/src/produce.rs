@@ -1,8 +1,8 @@
 //! `aklight produce`: appends one record from the command line, or one for each line of standard input.
 //!
 //! Lines are sent in the batches in which they arrive: typed lines at once, piped lines by hundreds. A refused line is
-//! reported with its number and does not stop the others. Records are not sent again after a lost connection. For that,
-//! run a producer that has a name and remembers its records.
+//! reported with its number and does not stop the others. Records are not sent again after a lost connection. A program
+//! that needs this must register as a producer with a name, and keep its records until they are acknowledged.
 
 use std::io::{BufRead, Read};
 use std::process::ExitCode;

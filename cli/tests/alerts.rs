@@ -249,8 +249,8 @@ async fn until_recorded(scene: &Scene, containers: usize, state: &str) {
     }
 }
 
-/// There are more alerts than may wait for a broker at once, and the broker is killed while they
-/// are recorded.
+/// More alerts fire at once than the number of records that may wait in the consumer for a broker
+/// (`ANNOUNCEMENTS_MAX`). The broker is killed while these records are being stored.
 #[tokio::test]
 async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
     const CONTAINERS: usize = 5_000;

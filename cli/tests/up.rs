@@ -97,7 +97,8 @@ fn started_again_the_consumer_goes_on_where_it_was() {
     let distinct: BTreeSet<_> = seen.iter().cloned().collect();
     assert_eq!(distinct.len(), seen.len(), "printed twice: {seen:?}");
 
-    // All records in the log up to the last printed offset were printed, so none was skipped.
+    // Checks that the consumer skipped no record: it must have printed every record in the log up
+    // to the last offset that it printed.
     let mut up = up(port, dir.path(), &[]);
     up.wait_for(&["up ", "ready"]);
     let brokers = format!("--brokers=127.0.0.1:{port}");

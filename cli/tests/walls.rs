@@ -213,7 +213,8 @@ fn crates_import_one_way() {
         ("producer", vec!["common"]),
         ("consumer", vec!["common"]),
         ("stress", vec!["common"]),
-        // The benchmark connects to AKLight in the same way as to other products.
+        // The benchmark uses no crate of AKLight. It implements AKLight's protocol itself, as it
+        // does with the protocols of other products.
         ("bench", vec![]),
         ("sim", vec!["broker", "common", "log", "oracle", "store"]),
         (

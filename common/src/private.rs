@@ -5,8 +5,9 @@
 //! does the same with existing files that an earlier version left open to others.
 //!
 //! The permissions of a folder itself are changed only if it holds nothing but AKLight's files, because other programs
-//! may need the folder, as with `--offsets-dir /var/lib`. Files and folders of other users are left alone. A producer
-//! in a container may run as root but without the right to change them, and still write into another user's folder.
+//! may need the folder, as with `--offsets-dir /var/lib`. Files and folders of other users are left alone, because this
+//! process may not be allowed to change their permissions. For example, a producer in a container may run as root
+//! without this right, and still be able to write into another user's folder.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;

@@ -45,7 +45,8 @@ const HAS_EXTRAS: u8 = 16;
 
 /// The minimum size in bytes of a part of a batch's body, except for the last part. Reading through a part of this size
 /// costs little more than one read from the disk. Each part repeats the names that it uses. This makes a body at most a
-/// tenth longer, unless names are very long: sixty names of the maximum length fill a part, and ordinals save nothing.
+/// tenth longer, unless names are very long. Sixty names of the maximum length fill a part. If the records use these
+/// names in turn, every part repeats all of them in full, and the ordinals save nothing.
 pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
@@ -115,7 +116,8 @@ impl BodyBuilder {
         Self::default()
     }
 
-    /// Adds a record. Its time must not be earlier than the one before it.
+    /// Adds a record. Its time must not be earlier than that of the previous record. Otherwise it is stored with the
+    /// time of the previous record.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
         let Record { time_us, topic, key, payload, once, extras } = *record;

@@ -177,7 +177,8 @@ fn chosen_path(command: &Command, args: &[OsString]) -> Vec<String> {
 /// The value of each argument that the file sets, by the argument's long name.
 type Values = BTreeMap<String, Vec<String>>;
 
-/// Reads the settings file for the command at the end of `path`. If it has mistakes, returns all of them.
+/// Reads the settings file for the command that the user chose. `path` holds the names of the chosen subcommands, the
+/// outermost first. If the file has mistakes, returns all of them.
 fn resolve(command: &Command, path: &[String], file: &Path) -> Result<Values, Vec<String>> {
     let name = file.display();
     let text = fs::read_to_string(file)
@@ -227,8 +228,8 @@ fn levels<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
     levels
 }
 
-/// Finds the argument with this long name that a file may set. If several commands have such an argument, returns the
-/// one of the command nearest to the end of the path.
+/// Finds the argument with this long name that a file may set. `levels` holds the chosen command after the commands
+/// that contain it. If several of them have such an argument, returns the last one.
 fn find_arg<'a>(levels: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
     levels.iter().rev().find_map(|command| {
         settable(command).find(|arg| arg.get_long() == Some(long)).map(|arg| (*command, arg))
@@ -377,7 +378,7 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
     Err(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
-/// Makes each value the default of its argument, in whichever command along the path the argument is declared.
+/// Makes each value the default of the argument with this name, in `command` and in the subcommands that `path` names.
 fn with_defaults(mut command: Command, path: &[String], values: &Values) -> Command {
     let set: Vec<(String, Vec<String>)> = settable(&command)
         .filter_map(|arg| {

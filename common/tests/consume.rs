@@ -277,8 +277,8 @@ async fn what_runs_ahead_of_another_pattern_does_not_acknowledge_it() {
     let first = message(&mut subscription).await;
     assert_eq!(&*first.payload, b"ran ahead", "the patterns are subscribed in turn");
     subscription.ack(&first.topic, first.offset, first.partition);
-    // The fake broker must know both patterns before the next record is appended. Otherwise it
-    // would push that record first.
+    // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
+    // record "later" before the record "older".
     while !broker.lock().lines.iter().any(|line| line == "SUBSCRIBE|b") {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

@@ -20,8 +20,8 @@
 //! microseconds later, is not covered.
 //!
 //! Invariant: sequence numbers only grow, and the sequence number of a turn is at most one higher than the offset of
-//! its record. So a consumer that finds no turn takes the start offset of the partition plus one, which is above the
-//! sequence numbers of all deleted turns.
+//! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
+//! sequence number of its own turn. This number is above the sequence numbers of all deleted turns.
 //!
 //! An instance is identified by its state file, not by its process: a process that is restarted with the same file
 //! continues at once. Consumers that keep no state take no turns.
@@ -315,7 +315,7 @@ pub enum Turns {
         /// When this consumer must stop judging samples unless it has renewed its turn, in milliseconds of the
         /// monotonic clock.
         until_ms: u64,
-        /// How often another consumer was active in between, since this process was started.
+        /// How many times this consumer has taken over from another consumer since this process was started.
         others: u32,
     },
 }
@@ -353,8 +353,8 @@ pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: onesh
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // If what this consumer reports about itself has changed, this is stored at once, so that people see what
-            // they muted.
+            // The record of a turn also lists the mutes and the rules that people added. If people change these, the
+            // turn is renewed at once, so that the web page soon shows the change.
             Ok(()) = lease.watching.changed(), if wait == RENEW_EVERY => {}
             _ = &mut stop => break,
         }

@@ -29,7 +29,7 @@ pub struct Rung {
     /// The alert.
     pub alert: Alert,
     /// Whether messages about the alert would have been sent, and not only a line printed on the console. No messages
-    /// are sent for late samples and in quiet hours.
+    /// are sent in quiet hours, or because of late samples (those that could not be sent when they were measured).
     pub loud: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Sends messages from the command line: `aklight alerts retry` sends dead letters (messages that could not be
 //! delivered) again, `aklight alerts test` tries channels.
 //!
-//! A message may have been accepted although the request timed out. So before a message is sent again, the delivery
-//! service is asked whether it already has it, if the service supports that. Messages that are out of date are not
-//! sent. Otherwise people would be notified of an alert that ended long ago, and never of its end.
+//! A delivery service may have accepted a message although the request timed out. So before a message is sent again,
+//! the service is asked whether it already has this message, if it can answer that. Messages that are out of date are
+//! not sent. Otherwise people would be notified of an alert that ended long ago, and never of its end.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -14,7 +14,7 @@ use support::{FakeBroker, LONG};
 use tokio::sync::mpsc;
 
 /// Stores records at a broker, with sequence numbers that begin at `first`. Returns the sequence
-/// numbers in the order in which their records were finished.
+/// numbers in the order in which `announce` reported their records as done.
 async fn sent(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> Vec<u64> {
     let config = ClientConfig::new(vec![broker.address.to_string()], "c1.alerts");
     let (announcements, queue) = mpsc::channel(records.len());

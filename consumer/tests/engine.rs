@@ -1344,7 +1344,7 @@ fallback = ["whatsapp"]
 "#;
 
 /// If a channel delivers nothing, the fallback channel must report the alert. It does so once for
-/// all recipients of the first channel, however the messages to them end.
+/// all recipients of the first channel, whether or not the messages to them are delivered later.
 #[test]
 fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1380,8 +1380,8 @@ fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
         let of = records.iter().filter(move |record| record["to"] == to);
         of.map(|record| record["status"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
     };
-    // Records that the broker did not confirm before the restart are sent again. So repeats are
-    // left out.
+    // After the restart, the consumer sends the records again that the broker had not confirmed. So
+    // this test ignores repeated records.
     assert_eq!(without_repeats(told("anna@example.org")), ["queued", "delayed", "failed"]);
     assert_eq!(without_repeats(told("ben@example.org")), ["queued", "delayed", "sent"]);
 }
@@ -1999,7 +1999,7 @@ fn what_nobody_was_sent_is_told_after_a_restart_as_it_stands_then() {
 }
 
 /// A container is stopped and a file system is unmounted, while the rest of the machine is still
-/// measured. The alerts about the two end.
+/// measured. The alert about the container and the alert about the file system end.
 #[test]
 fn what_was_wrong_with_a_part_of_a_machine_ends_when_it_is_measured_no_more() {
     const RULES: &str = r##"
@@ -2098,8 +2098,8 @@ fn an_end_that_was_withheld_is_told_though_the_container_is_gone() {
     assert_eq!(said(&stage.rung()).len(), 1);
 }
 
-/// Records may contain impossible times, from machines whose clock has lost its battery or because
-/// they were written by hand. A consumer must process them without failing.
+/// Records may contain impossible times, because the clock of a machine has an empty battery, or
+/// because a user wrote the record by hand. A consumer must process such records without failing.
 #[test]
 fn no_time_in_a_record_stops_a_consumer() {
     const TIMES: [u64; 6] = [0, 1, NOW_MS, 1 << 63, u64::MAX - 1, u64::MAX];

@@ -148,7 +148,8 @@ async fn no_moment_of_a_kill_loses_or_doubles_a_message_or_a_record() {
         }
         let on_console =
             lines.iter().filter(|line| line.contains(FIRED) && line.contains(machine)).count();
-        // A consumer cannot find out whether a line was printed, so it is printed at least once.
+        // A restarted consumer cannot find out whether its last run printed a line, so it may print
+        // the line a second time.
         assert!((1..=2).contains(&on_console), "seed {seed}, {topic}: {lines:#?}");
     }
 }

@@ -14,7 +14,8 @@ use aklight_common::wire::{Command, Line, LineCutter, Reply};
 /// enough to run with every change.
 const TEST_TIME: Duration = Duration::from_secs(5);
 
-/// Some lines of the corpus are longer than this limit, so that both cases are tested.
+/// The maximum length of a line in bytes. Some lines of the corpus are longer, so that the tests
+/// cover both valid lines and lines that are too long.
 const LINE_BYTES_MAX: usize = 64;
 
 /// Returns the lines of a stream. Checks that they are the same, whether they are taken one by one,
@@ -39,7 +40,8 @@ fn lines(stream: &[u8]) -> Vec<Line> {
     whole
 }
 
-/// Checks each line of a stream, and the first one again, even if it is longer than the limit.
+/// Calls `check` for each line of a stream that is not too long. Then calls it for the first line,
+/// whatever its length, so that decoders are also tested with long lines.
 fn each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
     for line in lines(stream) {
         if let Line::Whole(line) = line {

@@ -178,5 +178,5 @@ pub(crate) fn write_all_at(
     Ok(())
 }
 
-/// The maximum number of parts in one gathered write: Linux's `IOV_MAX`.
+/// The maximum number of parts that one call of `pwritev` can write: Linux's `IOV_MAX`.
 const PARTS_MAX: usize = 1024;

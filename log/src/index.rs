@@ -8,9 +8,10 @@
 //! A batch whose body has parts (see `common::record`) has a block for each part, with a checksum of its own. So a part
 //! can be read and checked without the rest of its batch.
 //!
-//! The writer thread adds every batch that it has written to the index of the open segment, which is the last one. When
-//! the segment is full, the index is saved next to it as a sidecar file, `….index`, with its own checksum and the
-//! segment's length. A sidecar that does not match its segment is discarded, and the index is built again.
+//! After the writer thread has written a batch to the open segment (the last one), it adds the batch to the index of
+//! that segment. When the segment is full, the index is saved next to it as a sidecar file, `….index`, with its own
+//! checksum and the segment's length. A sidecar that does not match its segment is discarded, and the index is built
+//! again.
 //!
 //! ```text
 //! sidecar = "AKI1" crc32c payload        crc32c over the payload; numbers are LEB128 varints
@@ -197,8 +198,8 @@ impl SegmentIndex {
         });
     }
 
-    /// Counts the topics of a batch in the last block. The topics of its further parts are counted in the blocks of
-    /// those parts.
+    /// Counts a batch's records by topic, for the last block of the index. If the batch has parts, that block stands
+    /// for the first part, and a new block is added for each further part.
     fn add_topics(&mut self, position: u64, batch: &Batch) {
         let base = batch.header.base_offset.0;
         let body_at = position + HEADER_BYTES as u64;

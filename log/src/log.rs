@@ -54,8 +54,8 @@ pub struct Log {
 struct Inner {
     shared: Arc<Shared>,
     queue: Sender<Op>,
-    /// Locked while an operation is planned and queued, so that operations are queued in the order in which they
-    /// changed the log's state. `true` once the log is closed.
+    /// Locked while an append gets its offsets, and while an operation enters the queue. So operations enter the queue
+    /// in the order in which they change the log's state. The value is `true` once the log is closed.
     submit: Mutex<bool>,
     runner: Runner,
     checkpoint: Mutex<()>,

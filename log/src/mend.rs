@@ -237,7 +237,8 @@ impl Mending<'_> {
             Some(at) => return Ok((Insert::within(&segments[at], fit), at + 1)),
             None => 0,
         };
-        // The entries get a segment of their own, unless the next segment already has that name.
+        // The entries get a new segment, unless the next segment stays and already has the name that the new one would
+        // get. In that case they are inserted into the next segment.
         let last = before.checked_sub(1).map(|at| segments[at].name);
         let name = SegmentName::after(last, damage.from, damage.from_index);
         if fit.ends || segments.get(before).is_none_or(|next| name < next.name) {
@@ -299,7 +300,7 @@ fn is_in_front(segment: &Segment, damage: &Damage) -> bool {
         && (segment.first_index() > damage.from_index || segment.name.offset > damage.from)
 }
 
-/// Whether a hole begins after the end of its segment, because a purge lies between them.
+/// Whether the segment ends before the first entry of its hole, because the entries between the two were purged.
 fn is_behind_end(segment: &Segment, damage: &Damage) -> bool {
     let summary = segment.summary();
     damage.position >= summary.size && summary.next_index != damage.from_index

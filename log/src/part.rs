@@ -20,7 +20,8 @@ pub struct StoredPart {
     pub base_offset: Offset,
     /// The offset after the last record.
     pub end_offset: Offset,
-    /// The records as they are stored in the body.
+    /// The encoded records: the bytes of this part, unchanged from the body of the batch. [`Self::stored_records`]
+    /// decodes them.
     pub bytes: Bytes,
 }
 

@@ -59,8 +59,8 @@ pub(crate) struct Running {
 pub(crate) struct Seat {
     /// `None` once the log is closed or its driver is dropped. The folder is then unlocked.
     seated: Mutex<Option<Seated>>,
-    /// The callbacks that are still to be called, in the order of the operations. The next thread that holds no lock
-    /// calls them.
+    /// The callbacks that are still to be called, in the order of the operations. `answer` calls them. It runs only in
+    /// a thread that holds no lock of the log.
     answers: Mutex<VecDeque<Finished>>,
 }
 

@@ -285,7 +285,8 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::format::{BatchHeader, BatchKind, encode_header};
 
-    /// If a log is scanned while it is written, there may now be a batch where there was none.
+    /// A log may be written while it is scanned. If the cursor found no batch at a position, it may find one there when
+    /// it reads the position again.
     #[test]
     fn behind_a_jump_nothing_is_known_of_what_was_read_before() {
         let header = BatchHeader {

@@ -335,7 +335,8 @@ impl<'a> Entries<'a> {
             }
             let Some(found) = next_good(rest, 0, next) else {
                 self.report(ProblemKind::Damaged, path, (position, content as u64), next, None);
-                // The beginning of the next segment, or the last acknowledged entry, shows how far the damage reaches.
+                // No good batch follows in this segment, so it is not known yet how far the damage reaches. The
+                // beginning of the next segment, or the last acknowledged entry, will show it.
                 break;
             };
             let stretch = (position, found.at as u64);

@@ -273,7 +273,7 @@ impl Writer {
         self.vote.sync()
     }
 
-    /// Writes the collected appends, syncs if the options require it, and answers the callers.
+    /// Writes the appends that [`Self::take`] has collected, syncs if the options require it, and answers the callers.
     fn flush(&mut self) {
         if self.waiting.is_empty() {
             return;

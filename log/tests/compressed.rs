@@ -154,7 +154,8 @@ fn retention_counts_what_the_disk_has() {
     assert!(bytes <= on_disk && on_disk <= bytes + 1024, "{bytes} of {on_disk}");
     let keep = |bytes| log.expired(&Retention { bytes: Some(bytes), age_us: None });
     assert_eq!(keep(bytes), None);
-    // Retention names as many segments as must be deleted for the others to fit, and no more.
+    // Retention selects as many segments as must be deleted to keep the others within the limit,
+    // and no more.
     let paths = segment_paths(&disk);
     let mut kept_bytes = bytes;
     for (gone, path) in (1..).zip(&paths[..paths.len() - 1]) {
@@ -227,7 +228,8 @@ fn what_stands_before_missing_segments_is_left_as_it_is() {
     let before = disk.contents(&paths[0]);
     let (log, report) = open(&disk, several_blocks());
     assert!(!report.is_clean());
-    // The call does not try this segment again and again, but compresses the others.
+    // The first segment is not compressed, because entries are missing after it. The call tries it
+    // only once, and compresses the others.
     assert_eq!(compress(&log).expect("compressed"), paths.len() - 3);
     assert_eq!(disk.contents(&paths[0]), before);
 }

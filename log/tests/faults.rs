@@ -129,7 +129,8 @@ fn space_that_cannot_be_taken_in_advance_is_no_failure() {
 fn a_full_disk_refuses_and_goes_on_when_there_is_room_again() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { reserve_bytes: 100, ..small() });
-    // The small files take about 12 KiB. The rest is enough for a few batches in the segment.
+    // The log is empty, but its small files (such as the vote) take about 12 KiB. The disk gets
+    // 1500 bytes more than that, which is enough for a few batches.
     let used = 1_000_000 - {
         disk.limit(1_000_000);
         disk.shared().free_bytes(dir()).expect("known")

@@ -226,7 +226,8 @@ fn what_was_written_here_is_synced_by_the_thread_in_its_time() {
     }
 }
 
-/// Returns a log with one record. The sync at the end of the interval has begun, and is held up.
+/// Returns a log with one record. The sync at the end of the interval has begun, but the simulated
+/// disk does not finish it before the test calls `release_syncs`.
 fn with_a_held_sync() -> (MemoryDisk, Arc<ManualClock>, Log) {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);

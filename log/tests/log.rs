@@ -523,7 +523,8 @@ fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_wh
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
     append(&log, vec![records(0, 1, 2, 10), records(1, 1, 2, 900)]).expect("written");
-    // From now on no sync saves these bytes, unless they are written again.
+    // The next sync fails. After that, no sync saves the two batches, unless they are written
+    // again.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(log.save_checkpoint(RaftIndex(1), Vec::new()).is_err());
     let disk = disk.kill();

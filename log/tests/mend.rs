@@ -515,8 +515,8 @@ fn what_does_not_fit_is_refused_and_nothing_changes() {
     mend_and_check(&disk, &healthy, "after all that");
 }
 
-/// Tries a hole at each place of a log whose last entries exist on no other broker. A later leader
-/// has replaced them, beginning before the hole, in it, or after it.
+/// Tries a hole at each place of a log whose last entries exist on no other broker, because a later
+/// leader has replaced them. The first replaced entry is before the hole, in it, or after it.
 #[test]
 fn what_a_later_leader_replaced_around_a_hole_goes() {
     let (disk, healthy) = filled();

@@ -188,8 +188,9 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     }
     match mended(&disk, &peer, known) {
         Ok(()) => {}
-        // The peer has fewer entries than were lost, and none that differs. A broker would wait for
-        // more of them.
+        // The peer's log ends too early to fill the hole. It also has no entry that differs from
+        // one of this log, so it does not replace the end of this log either. A broker would wait
+        // until the peer has more entries.
         Err(
             MendError::FallsShort { .. } | MendError::NoHole(_) | MendError::DoesNotFill { .. },
         ) if (peer.len() as u64) < own.len() as u64 + 1 => {

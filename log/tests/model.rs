@@ -226,7 +226,8 @@ impl World {
             }
             Step::PurgePast(more) => {
                 let upto = model.entries.len() + usize::from(*more % 8);
-                // The records that a snapshot replaces are not in the log, but their offsets count.
+                // The log never gets the entries that a snapshot replaces, but their records take
+                // up offsets. So the model holds a batch in place of each of these entries.
                 let stood_for = |n: usize| NewBatch {
                     kind: BatchKind::Records,
                     body: Body { records: u32::from(*more / 8), ..Body::default() },

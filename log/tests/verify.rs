@@ -295,8 +295,8 @@ fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
                 let disk = Meddled { disk, opened: AtomicUsize::new(0), at, meddle };
                 let expect = usize::from(is_damaged);
                 if kind < 2 && !grows {
-                    // One pass is enough to distinguish entries that were removed from damaged
-                    // ones.
+                    // One pass is enough to find out that the entries were removed and are not
+                    // damaged.
                     let walk = Entries::open(&disk, dir()).expect("there is a log");
                     let problems: Vec<_> = walk.filter_map(Result::err).collect();
                     assert_eq!(problems, [], "{kind} at {at}");

@@ -131,7 +131,7 @@ pub enum ForkError {
     /// The process's own state cannot be read.
     #[error("/proc/self/status cannot be read: is /proc mounted?")]
     Status(#[source] io::Error),
-    /// The kernel refused, most likely because of a limit on processes or open files.
+    /// The kernel refused to create a process or a pipe, most likely because of a limit on processes or open files.
     #[error(
         "no collector could be started: raise the limit on processes (ulimit -u, pids.max) or on open files (ulimit -n)"
     )]
@@ -259,8 +259,9 @@ fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes all inherited files except `pipe` and the standard streams: the connection to the broker, the spool's lock
-/// file and the pipes of other collectors. Otherwise this process would keep them open after the parent's death.
+/// Closes the files that this process has inherited, such as the connection to the broker, the spool's lock file and
+/// the pipes of other collectors. Otherwise it would keep them open after the parent's death. Only `pipe` and the
+/// standard streams stay open.
 fn close_all_but(pipe: &OwnedFd) {
     const FIRST_BEHIND_STDERR: libc::c_int = 3;
     let kept = pipe.as_raw_fd();
@@ -423,7 +424,7 @@ mod tests {
 
     #[test]
     fn a_process_with_several_threads_is_refused() {
-        // The test harness runs each test on a thread of its own, beside the main one.
+        // The test harness runs each test on a thread of its own, so this process has at least two threads.
         let plan = Plan {
             root: Root::system(),
             groups: Groups::find(&Root::system()),

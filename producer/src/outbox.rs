@@ -319,7 +319,7 @@ mod tests {
             ready.expect("waited");
             outbox.drive();
         }
-        // The samples of 400 running containers, before the broker has acknowledged any of them.
+        // One measurement of 400 running containers produces this many samples. The broker acknowledges none of them.
         for n in 0..3600_u64 {
             let payload = Sample::new(n, n, "percent").to_json().into_bytes();
             outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });

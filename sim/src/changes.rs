@@ -176,8 +176,8 @@ impl Changes {
     }
 }
 
-/// Whether a broker may still be a voter of a group (a partition or the metadata). It is not if another broker knows
-/// the leaders of all groups and reports that none of them has this voter.
+/// Whether a broker may still be a voter of a group (a partition or the metadata). Returns false only if some broker
+/// knows the leaders of all groups and reports that the broker `id` is not a voter of any of them.
 fn is_needed(id: u64, views: &[ClusterView]) -> bool {
     let goes_on = |view: &ClusterView| {
         view.groups.iter().all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))

@@ -165,7 +165,7 @@ struct SimFile {
     disk: SimDisk,
     path: PathBuf,
     under: Arc<dyn DiskFile>,
-    /// Whether the last sync was reported as done but is still to be done, before the next write.
+    /// Whether the last sync was only reported as done. The file is then really synced before its next write.
     owes_sync: AtomicBool,
 }
 

@@ -76,8 +76,8 @@ pub struct Site {
     pub gates: Gates,
     /// The deliberate bugs that this run includes.
     pub plants: Plants,
-    /// When brokers sync. If they do not sync before they acknowledge, machines never lose power and disks are not
-    /// damaged, because the brokers then promise to survive `kill -9` and nothing more.
+    /// When brokers sync. Brokers that acknowledge records before they sync them promise to survive `kill -9` and
+    /// nothing more. With such brokers, the simulation never cuts the power of a machine and never damages a disk.
     pub fsync: Fsync,
 }
 
@@ -287,7 +287,7 @@ impl Host {
                 self.site.trace.note("ends by itself", &[self.id]);
                 drop(outcome);
                 self.end();
-                // The real broker does the same: it restarts itself, unless it was removed from the cluster.
+                // Start the broker again, unless it was removed from the cluster. A real broker also restarts itself.
                 self.again_at_us = (ending == Some(Ending::Renew)).then_some(now_us);
             }
             Outcome::Failed(why) => {

@@ -16,8 +16,8 @@
 //! moves it. The system's clocks are stopped ([`standstill`]). All random numbers come from the seed, even those of the
 //! C library ([`entropy`]). Nothing depends on memory addresses.
 //!
-//! For the same reason, the instructions that a broker executes can be counted: [`paths`] runs parts of a broker for a
-//! tool that counts them.
+//! Because runs are deterministic, a part of a broker executes the same number of instructions every time. [`paths`]
+//! runs such parts for a tool that counts the instructions.
 //!
 //! Left out: the parts around [`aklight_store::Node`], which are sockets, gRPC, HTTP and signals. Tests with real
 //! processes cover them.

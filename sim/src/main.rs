@@ -95,8 +95,8 @@ fn main() -> anyhow::Result<ExitCode> {
 fn go(path: Path, rounds: u64) -> anyhow::Result<ExitCode> {
     entropy::seed(1);
     standstill::stop();
-    // The path runs in a new thread. In this one, the command line's parser may already have drawn random numbers,
-    // which would change the result.
+    // The hot path runs in a new thread. In the current thread, the command line's parser may already have drawn random
+    // numbers, which would change the result.
     let walk = std::thread::spawn(move || paths::run(path, rounds));
     let Ok(records) = walk.join() else { return Ok(ExitCode::from(2)) };
     println!("records {}", records?);
@@ -116,8 +116,8 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     entropy::seed(seed);
     standstill::stop();
     let (variant, told) = (args.variant(), args.trace);
-    // The simulation runs in a new thread. In this one, the command line's parser may already have drawn random
-    // numbers, which would change the run.
+    // The simulation runs in a new thread. In the current thread, the command line's parser may already have drawn
+    // random numbers, which would change the run.
     let simulation = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || world::run(seed, variant, told))?;
@@ -130,8 +130,8 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
 fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let mut seeds = Vec::new();
-    // The seeds in the regression file failed with several brokers that sync before they acknowledge, so other runs do
-    // not need them.
+    // The seeds in the regression file once failed in runs with several brokers that sync before they acknowledge. So
+    // only runs of this kind repeat them.
     if args.plant.is_none() && !args.syncs_later && !args.alone {
         seeds.extend(regressions());
     }

@@ -1,5 +1,5 @@
-//! Reports events to the oracle, which checks the promises of AKLight, and assigns numbers to records, connections and
-//! questions.
+//! Reports events to the oracle, which checks the promises of AKLight. Also assigns the numbers by which the reports
+//! identify records, connections and questions.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -35,8 +35,8 @@ const TICK_US: u64 = 1000;
 /// The maximum time until all brokers of a new cluster accept clients, in microseconds.
 const FORM_US_MAX: u64 = 30_000_000;
 
-/// How long clients continue to send and read records after all faults are repaired, in microseconds, so that a wrong
-/// state can show.
+/// How long clients continue to send and read records after all faults are repaired, in microseconds. If the faults
+/// have left a broker in a wrong state, this load can reveal it.
 const AFTERMATH_US: u64 = 3_000_000;
 
 /// The interval at which the current leaders are reported to the oracle, in microseconds.

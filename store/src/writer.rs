@@ -1,5 +1,5 @@
-//! Writes records. All protocols use this file. Records get timestamps, are gathered into a batch for each partition,
-//! and are passed to the partitions.
+//! Writes records, for all protocols. A [`Writer`] gives the records their timestamps, collects them in one batch for
+//! each partition, and passes the batches to the partitions.
 
 use std::sync::Arc;
 use std::time::Duration;

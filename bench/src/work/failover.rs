@@ -61,8 +61,8 @@ pub fn silence(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn connect(stage: &Stage<'_>, fleet: &Fleet<'_>, number: usize) -> anyhow::Result<Sender> {
-    // Offsets may have gaps after a retry, because records that were not acknowledged may be stored too. With a step of
-    // 2, the publisher accepts such gaps.
+    // Offsets may have gaps after a retry, because records that were not acknowledged may be stored too. The publisher
+    // accepts gaps only if it shares the load with other connections. A step of 2 makes it assume one other connection.
     let share = Share { first: 0, step: 2 };
     let publisher = stage.way.publisher(&stage.load, share);
     Sender::connect_for(fleet.address(number), publisher, PATIENCE_MS)

@@ -21,8 +21,9 @@ use crate::wire::wait_ns;
 /// The number of subscribers that read all the time. One more stops reading.
 const FAST: usize = 9;
 
-/// How long the slow subscriber may receive nothing before the bench assumes that it will receive nothing more. Every
-/// server that is measured here needs less time to read its stored records again.
+/// How long the slow subscriber may receive nothing before the bench assumes that it will receive nothing more. A
+/// server may be silent while it reads the missed records from its storage, but every server that is measured here
+/// needs less time for that.
 const SILENCE_SECONDS: f64 = 5.0;
 
 /// Measures how one subscriber that stops reading affects nine others.

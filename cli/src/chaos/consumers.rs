@@ -6,7 +6,7 @@
 //! a visit lasts until the connection is lost or the run is over.
 //!
 //! The client's sessions that reconnect by themselves (`Subscription`) are not used. They would hide details that the
-//! oracle must know exactly, as `link` explains.
+//! oracle, which finds lost records, must know exactly, as `link` explains.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

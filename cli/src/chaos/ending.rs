@@ -149,8 +149,8 @@ async fn partitions(course: &Course, address: &str) -> Result<Vec<PartitionInfo>
     Link::open(address, PATIENCE, &course.clock).await?.partitions().await
 }
 
-/// Reads every broker's copy of every partition, and reports the records to the oracle. Returns the number of records
-/// that each broker holds.
+/// Reads every broker's copy of every partition, and reports the records to the oracle, which compares them with what
+/// clients were told. Returns the number of records that each broker holds.
 pub async fn read_copies(course: &Course) -> Vec<u64> {
     let mut all = Vec::new();
     for (n, address) in course.addresses.iter().enumerate() {

@@ -1,7 +1,8 @@
 //! Sends records with AKLight's own client, [`Producer`], which goes to another broker by itself.
 //!
-//! The producers in `producers.rs` use the protocol directly, so that the oracle knows every answer. This module also
-//! tests the client that all users have, which must neither lose nor duplicate a record.
+//! The producers in `producers.rs` use the protocol directly, so that the oracle, which finds lost and repeated
+//! records, knows every answer. This module also tests the client that all users have, which must neither lose nor
+//! duplicate a record.
 //!
 //! The oracle checks that records with the same key keep their order, but only within one connection. A record that is
 //! sent again may be stored after later ones, and the client does not report when it sends a record again. Each record

@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use crate::output::printable;
 
-/// The number of log entries that a broker's copy must be behind the leader to count as delayed. Only a delayed copy is
-/// reported when it has caught up. Smaller delays last only a moment, and come and go under load.
+/// A broker's copy counts as delayed if it is at least this number of log entries behind the leader. Only for a delayed
+/// copy, the command reports when it has caught up. Smaller delays last only a moment, and come and go under load.
 const BEHIND_NOTED: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.

@@ -128,9 +128,9 @@ pub struct Usage {
     pub cpu_series: Series,
     /// The memory use of the last minutes, in percent of the limit.
     pub memory_series: Series,
-    /// The bytes per second of the last minutes that were received and sent.
+    /// The received and the sent bytes per second, over the last minutes.
     pub network_series: (Series, Series),
-    /// The bytes per second of the last minutes that were read and written.
+    /// The read and the written bytes per second, over the last minutes.
     pub disk_series: (Series, Series),
 }
 

@@ -112,8 +112,8 @@ impl Payload {
         self.ts_ms = ts_ms;
     }
 
-    /// Returns another time of the record, corrected by the same amount as the time of measurement. Returns 0 if
-    /// the field is missing.
+    /// Returns the time in a field other than `ts`, such as `started`, corrected by the same amount as the time of
+    /// measurement. Returns 0 if the field is missing.
     pub fn moment(&self, field: &str) -> u64 {
         match self.count(field) {
             0 => 0,

@@ -142,7 +142,8 @@ pub const COLUMNS: [Column; 9] = [
 pub struct Sort {
     /// The column to sort by.
     pub column: Column,
-    /// Whether the column's usual order is reversed. Names usually start with A, and numbers with the highest.
+    /// Whether the column's usual order is reversed. Names are usually sorted from A to Z, and numbers from the highest
+    /// to the lowest.
     pub reversed: bool,
 }
 

@@ -44,7 +44,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// again.
 const ASKS_MAX: usize = 8;
 
-/// The maximum number of keys that wait, which is more than anybody types ahead.
+/// The maximum number of keys that wait to be handled, which is more than anybody types ahead.
 const KEYS_MAX: usize = 64;
 
 /// Shows the containers until the user ends the program. Returns the exit code.

@@ -192,7 +192,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
         [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
     {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
-        // For a stored record only its own time is known, and not when it arrived.
+        // A stored record shows when it was measured, but not when it arrived. So it does not show
+        // whether the machine's clock is wrong.
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {

@@ -63,8 +63,8 @@ pub fn count(text: &str) -> Result<usize, String> {
 }
 
 impl Layout {
-    /// Returns the layout of the cluster that the folder already holds. For an empty folder, it has the wanted number
-    /// of brokers.
+    /// Returns the layout of the cluster that the folder already holds. If the folder is empty, returns the layout of a
+    /// new cluster with `wanted` brokers, or with the default number if `wanted` is `None`.
     pub fn new(dir: &Path, port: u16, wanted: Option<usize>) -> anyhow::Result<Self> {
         let data = dir.join("data");
         let place = |id: usize, data: PathBuf| Broker::new(id, port, data);
@@ -82,7 +82,9 @@ impl Layout {
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
         let count = match highest {
-            // A broker whose folder is lost is started as well. That broker then reports what the user has to do.
+            // A cluster has an odd number of brokers. If the highest number found is even, the folder of the next
+            // broker is lost. A broker whose folder is lost is started as well, and then reports what the user has to
+            // do.
             Some(highest) => {
                 let held = highest + usize::from(highest % 2 == 0);
                 refuse_other(&data, held, wanted)?;

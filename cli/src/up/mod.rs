@@ -1,9 +1,10 @@
 //! `aklight up`: runs brokers, two producers and a consumer on this machine with one command, for a demonstration.
 //! [`serve`] is for permanent use.
 //!
-//! Each of them is a separate process that runs this same program with another subcommand. A demonstration therefore
-//! runs the same code as containers do. The output of the processes is printed with their names, and a process that
-//! dies is restarted. Ctrl-C ends them in an order in which no data is lost: the consumer, the producers, the brokers.
+//! Each broker, producer and consumer is a separate process that runs this same program with another subcommand. A
+//! demonstration therefore runs the same code as containers do. The output of the processes is printed with their
+//! names, and a process that dies is restarted. Ctrl-C ends the processes in an order in which no data is lost: the
+//! consumer, the producers, the brokers.
 //!
 //! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints the output of
 //! all of them, and [`supervisor`] is the loop that keeps them running. `up` has no features of docker-compose such as

@@ -1,9 +1,9 @@
 //! `aklight serve`: runs a broker, a producer and a consumer for one machine, in one process tree.
 //!
 //! It is meant to be started by an init system or a container engine. It ends with exit code 0 on SIGTERM, restarts
-//! processes that die, and keeps all its data in one folder. Each part reads its own environment variables
-//! (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer), so that no setting has to be
-//! given twice.
+//! processes that die, and keeps all its data in one folder. The three processes inherit the environment, and each
+//! reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer).
+//! `aklight serve` therefore needs no options for these settings.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;

@@ -8,14 +8,16 @@
 //! Stopping: the consumer, then the producers, then the brokers ──► end
 //! ```
 //!
-//! A broker answers once its cluster is ready. If one of several brokers dies before that, it is restarted as usual. If
-//! the brokers that have not died are no longer a majority, `up` stops with a failure, because waiting would not help.
+//! A broker answers once its cluster is ready. A broker that dies before that is restarted, as long as the brokers that
+//! have never died are a majority. Otherwise `up` stops with a failure, because the brokers would probably die again,
+//! and waiting would not help.
 //!
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
 //!
-//! Signals are read from a file descriptor, so no code runs in a signal handler. The loop must stay in one thread,
-//! because the kernel ends a child when the *thread* that started it ends.
+//! Signals are read from a file descriptor, so no code runs in a signal handler. The loop must stay in one thread. Each
+//! child gets a signal from the kernel when its parent dies (`PR_SET_PDEATHSIG`), and for the kernel, the parent is the
+//! *thread* that started the child.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

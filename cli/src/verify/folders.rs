@@ -5,8 +5,9 @@
 //! are compared entry by entry. Two replicas must hold the same entry at an index if both know it to be committed. They
 //! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
 //! differences are not errors. Entries that a broker does not know to be committed may still be removed when it
-//! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If the
-//! broker had acknowledged them, the check of its own log has already reported them.
+//! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If a
+//! broker has lost entries that it had acknowledged, the first step, which reads each log by itself, has already
+//! reported the loss.
 //!
 //! Nothing is written or locked, so the brokers may run during the check.
 

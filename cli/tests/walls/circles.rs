@@ -3,8 +3,8 @@
 //!
 //! If a module only re-exports a name (`pub use`), the import counts as one from the file that
 //! defines the name. Paths in code without a `use`, such as `super::name()`, are not found. A
-//! module may import from its parent, because that is how Rust shares items that are private to
-//! both.
+//! module may import from the modules that contain it, even if they import from it too, because
+//! that is how Rust code shares private items with a submodule.
 
 use std::collections::{BTreeMap, BTreeSet};
 

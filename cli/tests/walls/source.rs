@@ -91,8 +91,8 @@ impl Source {
             let before = self.code[..at].trim_end();
             (path, before.ends_with("pub") || before.ends_with(')') && before.contains("pub("))
         });
-        // The paths in `use crate::…` are in both lists. In the first one they are incomplete, so
-        // they are removed there.
+        // `inline` also contains the paths in `use crate::…`, but only up to a `{`. They are
+        // removed from `inline`, because `used` contains them in full.
         let used: Vec<_> = used.collect();
         let is_piece = |path: &str| used.iter().any(|(used, _)| used.starts_with(path));
         let inline: Vec<_> = inline.filter(|(path, _)| !is_piece(path)).collect();

@@ -322,8 +322,8 @@ impl Client {
         outcome
     }
 
-    /// Sends a command whose reply has several lines and an END. `line` is called for each line, and returns whether
-    /// the line belongs to such a reply.
+    /// Sends a command whose reply has several lines and an END. `line` is called for each line before the END, and
+    /// returns false if the reply to this command cannot contain such a line.
     async fn listing(
         &mut self,
         command: &Command<'_>,

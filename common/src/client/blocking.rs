@@ -19,8 +19,8 @@
 //! (`names`). A caller that must never block gives addresses instead of names.
 //!
 //! The caller must ensure that one producer id never uses a sequence for two different records, even after a restart.
-//! So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequences (the producer's
-//! spool does this), and sends them again with [`ProducerLink::send_with`].
+//! So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequences, and sends them
+//! again with [`ProducerLink::send_with`]. The program `aklight producer` does this with its spool, a folder of files.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};

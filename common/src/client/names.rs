@@ -87,8 +87,8 @@ mod tests {
         names.failed("b:1", 1_000_000);
         names.failed("b:1", 1_020_000);
         assert_eq!(names.addresses("b:1", 1_029_999, nobody_asks), Ok(at(1)));
-        // The resolver reports that the name does not exist. The known address is used again for
-        // the same time.
+        // The resolver reports that the name does not exist. The known address is then used for
+        // another `TRUSTED_MS`.
         assert_eq!(names.addresses("b:1", 1_030_000, |_| Err("gone".to_owned())), Ok(at(1)));
         assert_eq!(names.addresses("b:1", 1_059_999, nobody_asks), Ok(at(1)));
         assert_eq!(names.addresses("b:1", 1_060_000, |_| Ok(at(2))), Ok(at(2)));

@@ -45,10 +45,10 @@ pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 /// with one write, and little enough that a pause takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// How long a broker may answer a record with `unavailable` before the client tries another broker. An election takes a
-/// second or two, and during it another broker cannot help. Some brokers reply `unavailable` only after they have
-/// waited five seconds for a leader. The client leaves such a broker after the second reply, because five seconds are
-/// more than this limit.
+/// How long a broker may answer a record with `unavailable` before the client tries another broker, measured from the
+/// first such reply. An election takes a second or two, and during it another broker cannot help. Some brokers reply
+/// `unavailable` only after they have waited five seconds for a leader. The client leaves such a broker after the
+/// second reply, because five seconds are more than this limit.
 const STUCK_MS_MAX: u64 = 3_000;
 
 /// The error when no record can be added, because the unanswered records have reached their maximum number or total

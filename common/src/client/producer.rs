@@ -46,7 +46,7 @@ struct Shared {
     state: Mutex<Pending>,
     /// Wakes the background task after a record was added.
     work: Notify,
-    /// Wakes the caller that waits because too many records were unanswered, after replies have arrived.
+    /// Wakes the caller that waits because too many records are unanswered. It is notified when replies have arrived.
     room: Notify,
 }
 

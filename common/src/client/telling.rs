@@ -174,7 +174,7 @@ mod tests {
         telling.failed("a", "no leader");
         assert_eq!(telling.connected("b"), bad("connected to b, because a failed: no leader"));
         assert_eq!((telling.failed("b", "no leader"), telling.connected("c")), (None, None));
-        // Broker `c` serves after all. It is not the one that was logged last.
+        // The last logged line named `b`. So a line is logged when `c` serves.
         assert_eq!(telling.serves("c"), bad("connected to c, because b failed: no leader"));
     }
 

@@ -1,8 +1,8 @@
 //! Reads the records in the body of a batch, with no more work than the reader needs.
 //!
-//! The reader chooses the value that stands for a topic's name: the text, a number of its own, or nothing if it does
-//! not want the topic. It chooses the value at a record that spells out the name. Later records refer to the topic by
-//! its ordinal and get the same value.
+//! The reader chooses what it gets as the topic of a record: the name, a number that it has assigned to the topic, or
+//! nothing if it does not want the topic. It chooses this value when a record contains the name in full. Later records
+//! refer to the name by its ordinal, and the reader gets the same value for them.
 
 use super::rest::Rest;
 use super::{

@@ -17,7 +17,7 @@ use crate::{Offset, PartitionId};
 pub enum ProducerMode {
     /// One `ACK` for each record, with its offset.
     Each,
-    /// `ACKS|n` for the next n records. For producers that do not need offsets.
+    /// The broker sends `ACKS|n` to acknowledge the next n records at once, for producers that do not need offsets.
     Cumulative,
 }
 
@@ -30,8 +30,8 @@ pub struct With {
     pub extras: ExtrasBuf,
 }
 
-/// A command. Everything that does not depend on the broker's state is checked: topics and patterns are well formed,
-/// keys and payloads are unescaped.
+/// A command. [`Command::decode`] checks everything that does not depend on the broker's state, such as the form of
+/// topics and patterns, and unescapes keys and payloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command<'a> {
     /// Authenticates the client.
@@ -67,7 +67,7 @@ pub enum Command<'a> {
         /// The payload.
         payload: Cow<'a, [u8]>,
     },
-    /// Appends a record, unless a record with this sequence of the producer was appended before.
+    /// Appends a record, unless a record of this producer with the same sequence number was appended before.
     ProduceOnce {
         /// The producer's own number for the record, from 1.
         sequence: u64,

@@ -26,7 +26,7 @@ pub enum Reply<'a> {
         /// The partition of the record.
         partition: PartitionId,
     },
-    /// More records are stored. The number says how many records this reply acknowledges.
+    /// The next records that the producer sent are stored. The number says how many records this reply acknowledges.
     Acks(u64),
     /// A record.
     Message {

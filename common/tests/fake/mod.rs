@@ -1,9 +1,9 @@
 //! A small broker in memory with a real socket, which misbehaves as a test requires.
 //!
-//! It follows the protocol: it stores records, recognizes repeats by their sequence, pushes and
-//! lists. The [`Plan`] of a connection makes exceptions: it can end the connection at a chosen
-//! command, before or after the answer, refuse chosen sequences, stop answering, or cut lines at
-//! any byte.
+//! It follows the protocol: it stores records, recognizes repeats by their sequence, sends new
+//! records to subscribers, and returns stored records on request. The [`Plan`] of a connection
+//! makes exceptions: it can end the connection at a chosen command, before or after the answer,
+//! refuse chosen sequences, stop answering, or cut lines at any byte.
 
 #![allow(dead_code, reason = "each test file uses the part that it needs")]
 
@@ -280,8 +280,8 @@ fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
         if peer.plan.silent {
             continue;
         }
-        // The lock is held until the answer is written. So answers stay in order, and no record is
-        // pushed within a listing.
+        // The lock is held until the answer is written. So answers stay in order, and no new record
+        // for a subscriber is written between the lines of an answer.
         let mut inner = shared.lock().expect("lock");
         if !inner.sessions.iter().any(|s| s.connection == peer.connection) {
             return;

@@ -23,8 +23,8 @@ pub enum Sense {
     /// The measured value, which passed a limit.
     #[default]
     Value,
-    /// A value that the rule tests for equality, as in `health == unhealthy`. The number is not shown, because the
-    /// limit says enough.
+    /// A value that the rule tests for equality, as in `health == unhealthy`. Messages do not show the number in
+    /// `value`, because the limit (`unhealthy`) says enough.
     Equality,
     /// The amount by which a counter grew.
     Growth,

@@ -31,9 +31,10 @@ pub const GROUP_MAX: usize = 50;
 /// consumer judges no samples until half of the records are stored. This many records take some megabytes of the state
 /// file.
 ///
-/// One more sample, or one more check for missing samples, may exceed this number, by at most one change of each topic
-/// under each rule. After a crash the waiting records are sent again, and the broker recognizes repeats only by the
-/// sequence numbers that it remembers. It remembers twice this number, which leaves enough room.
+/// The consumer compares the number of waiting records with this limit before each sample and before each check for
+/// missing samples. So the last sample or check may exceed the limit, by at most one change of each topic under each
+/// rule. After a crash, the waiting records are sent again. The broker recognizes a repeated record only if it still
+/// remembers the sequence number. It remembers twice as many sequence numbers as this limit, which leaves enough room.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
@@ -130,9 +131,10 @@ pub struct Notice {
     /// delivered for a while.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
-    /// The text that identifies the message. If empty, it is derived from the other fields: see [`Self::reference`]. It
-    /// is stored if the message comes from another consumer, or if its alerts were replaced, because the other fields
-    /// may then give a different text.
+    /// The text that identifies the message. It must never change. Normally this field is empty, and the text is made
+    /// from the message's id and the time of its first alert: see [`Self::reference`]. That time may change if another
+    /// consumer takes over the message, or if the alerts in the message are updated before it is sent. In these two
+    /// cases, the original text is stored here.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the message when it accepted it.
@@ -234,7 +236,7 @@ pub struct Standing {
     pub state: TopicState,
 }
 
-/// A channel that told people of an alert in place of one that failed.
+/// A channel that told people of an alert because another channel had failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandIn {
     /// The rule's name.

@@ -76,8 +76,9 @@ impl Record {
     /// Converts the record to an alert, so that people can be told of it.
     fn alert(&self) -> Alert {
         let kind = if self.state == "firing" { Kind::Fired } else { Kind::Resolved };
-        // While a new alert is pending, people are told that the previous one is over. The record describes the new
-        // alert: its value is beyond the limit again, and its times do not belong to the previous alert.
+        // In the state `pending`, the previous alert is over, and the value is beyond the limit again, but not yet for
+        // long enough to fire. People must still be told that the previous alert is over. The value and the times in
+        // the record belong to the possible new alert, so the text does not contain them.
         let is_again = self.state == "pending";
         Alert {
             kind,
@@ -179,8 +180,8 @@ impl Engine {
             let sample_ms = record.sample_ts.unwrap_or(at_ms);
             let phase = match record.state.as_str() {
                 "firing" => Phase::Firing { since_ms, said_ms: at_ms },
-                // The beginning of a pending state is a time by the clock of the machine that measures. The record
-                // contains it by the consumer's clock, so it is converted.
+                // `Phase::Pending` needs a time by the clock of the machine that measured the samples. The time in the
+                // record (`since`) is by the consumer's clock, so it is converted.
                 "pending" => {
                     Phase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
                 }

@@ -82,9 +82,9 @@ impl Engine {
         self.backlog.tick();
     }
 
-    /// Compares the offsets at which the broker is going to start (`positions`) with the next offsets that this
-    /// consumer has to process. Returns the partitions in which the broker starts too early, each with both offsets,
-    /// the broker's first.
+    /// Compares the offsets from which the broker is going to send records (`positions`) with the next offsets that
+    /// this consumer has to process. Returns the partitions in which the broker would send records that this consumer
+    /// has already processed. Each partition is returned with the broker's offset and then the consumer's offset.
     #[must_use]
     pub fn behind(
         &self,

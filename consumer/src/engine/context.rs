@@ -161,7 +161,8 @@ impl Context {
     fn of(&self, container: &Container, now_ms: u64) -> Known {
         let Some(recent) = self.containers.get(container) else { return Known::default() };
         let fresh = |event: &&Event| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
-        // No event is known for a container that ended before this consumer watched it.
+        // If a container ended before this consumer watched it, no event is known. Then its last `state` sample says
+        // how it ended.
         let event = recent.event.as_ref().filter(fresh).or(recent.failed.as_ref());
         let (mut end, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());

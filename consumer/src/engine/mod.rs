@@ -385,8 +385,9 @@ impl Engine {
                 self.follow_all(&verdicts, now_ms);
             }
         }
-        // While stored records are read, those of one topic may be much newer than those of another. So only live
-        // samples show that another topic has stopped.
+        // If one part of a machine (such as a container) sends no more samples while other parts still do, that part
+        // has stopped. Only live samples show this. While stored records are read, those of one topic may be much newer
+        // than those of another.
         if !sample.waited {
             let verdicts = self.parts.book.end_stopped(topic, now_ms);
             self.follow_all(&verdicts, now_ms);

@@ -152,7 +152,7 @@ impl Engine {
         for (reference, notice) in again {
             let own = memory.notices.iter().find(|own| own.id == notice.id);
             if own.is_some_and(|own| own.reference(&memory.consumer) == reference) {
-                // This consumer had begun to send the message before the other consumer took over.
+                // The message is still in this consumer's own state, from the time before the other consumer took over.
                 continue;
             }
             let id = if own.is_some() { memory.notify(notice) } else { memory.restore(notice) };

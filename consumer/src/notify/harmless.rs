@@ -30,7 +30,7 @@ pub fn chat(text: &str) -> String {
     out
 }
 
-/// A text for Slack. Source: <https://docs.slack.dev/messaging/formatting-message-text>.
+/// Escapes a text for Slack. Source: <https://docs.slack.dev/messaging/formatting-message-text>.
 #[must_use]
 pub fn slack(text: &str) -> String {
     chat(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")

@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::sender::Patience;
 
-/// The maximum pause that a `Retry-After` header can cause. An alert that is an hour old is of no use.
+/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the next request is
+/// made earlier than it asks, because an alert that is an hour old is of no use.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum length of an answer in bytes. Twilio's list of 200 messages with texts of 1,600 characters takes a
@@ -59,8 +60,8 @@ pub(super) fn source_text(error: &reqwest::Error) -> String {
     if std::ptr::addr_eq(cause, error) { "no cause given".to_owned() } else { cause.to_string() }
 }
 
-/// Returns how long `Retry-After` asks to wait. The header holds seconds or a date. A date is compared with the
-/// answer's own date (or this machine's clock).
+/// Returns how long `Retry-After` asks to wait. The header holds seconds or a date. A date is compared with the `Date`
+/// header of the same answer, or with this machine's clock if the answer has no such header.
 pub(super) fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {

@@ -413,9 +413,10 @@ impl Book {
         self.topics.keys().filter(|topic| container.owns(topic)).cloned().collect()
     }
 
-    /// Returns the rules that apply to a topic, each with a new state. These are the rules for all topics and those in
-    /// the container's labels. If a label is about the same thing as a rule for all topics, such as memory use, the
-    /// rule for all topics is left out. The labels may also change the severity and the channels of the other rules.
+    /// Returns the rules that apply to a topic, each with a new state. These are the general rules (those that are not
+    /// defined in labels) and the rules in the container's labels. If a label is about the same thing as a general
+    /// rule, such as memory use, the general rule is left out. The labels may also change the severity and the channels
+    /// of the remaining general rules.
     fn fresh(&self, topic: &Topic) -> Vec<(Arc<Rule>, TopicState)> {
         if OWN_TOPICS.iter().any(|own| topic.as_str().starts_with(own)) {
             return Vec::new();

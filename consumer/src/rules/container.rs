@@ -40,7 +40,8 @@ pub enum About<'a> {
 }
 
 impl<'a> About<'a> {
-    /// Parses a topic. Returns `None` if it is about none of these subjects.
+    /// Finds out what the records of a topic are about. Returns `None` if no variant describes them, as for the samples
+    /// that a machine sends about itself.
     #[must_use]
     pub fn of(topic: &'a Topic) -> Option<Self> {
         let text = topic.as_str();

@@ -14,7 +14,8 @@
 //! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
 //! new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for that
 //! time. If the rule fires again soon afterwards, `clear` must next hold for twice the time between the two alerts. So
-//! a problem that returns every hour soon counts as one long alert, and is not reported every hour.
+//! if a problem returns every hour, the second alert does not end between two failures, and people are not notified
+//! every hour.
 //!
 //! # Whose clock
 //!
@@ -31,8 +32,8 @@
 //! # How often a source measures
 //!
 //! A sample contains the interval at which it is measured (`interval_ms`). No rule reports missing samples before three
-//! intervals have passed, even if the rule asks for less. Samples that are three intervals apart still belong to an
-//! unbroken run.
+//! intervals have passed, even if the rule asks for less. If two samples are at most three intervals apart and both
+//! meet a condition, the condition counts as true for the whole time between them.
 //!
 //! Invariant: a rule fires only when the value has been beyond the limit in all samples for at least `for`.
 

@@ -2,11 +2,12 @@
 //!
 //! A container keeps its id, but its name, which is part of its topics, may change. Two records report a change: the
 //! last `info` record under the old name (`renamed`), and the first one under the new name (`formerly`, with the same
-//! id). They may be in different partitions and arrive in either order, so one of them is enough. Samples under the old
-//! name that arrive between the two are ignored.
+//! id). These two records may be in different partitions and arrive in either order, so the first one that arrives is
+//! enough. If that is the record under the new name, samples under the old name are ignored until the other record
+//! arrives.
 //!
-//! This module does no I/O. Limit: [`CONTAINERS_MAX`] containers. For further ones, only the last `info` record under
-//! the old name reports a change.
+//! This module does no I/O. Limit: [`CONTAINERS_MAX`] containers. If a further container is renamed, only the last
+//! `info` record under its old name reports the change.
 
 use std::collections::{HashMap, HashSet};
 

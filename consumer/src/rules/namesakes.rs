@@ -1,8 +1,9 @@
 //! Detects producers that share a name, such as two machines called `localhost`, or a clone and its original.
 //!
 //! Both write to the same topics, so their values alternate in these topics and no rule can judge them correctly. Each
-//! process identifies itself in the field `instance` of its `cost` samples. A restarted process has a new instance, and
-//! its old instance sends no more samples. If an instance sends again after another one did, both are running.
+//! producer process also sends samples about itself, under `metrics/docker/{producer}/cost`. Their field `instance`
+//! identifies the process. A restarted process has a new instance, and its old instance sends no more samples. If an
+//! instance sends again after another one did, both are running.
 //!
 //! Samples with that field get a further field, [`NAMESAKES`]: the number of other producers that send under the same
 //! name. A rule compares it like any other field. Nothing is stored across restarts. After a restart, the number is

@@ -28,7 +28,7 @@ pub(super) struct Turn {
     pub(super) turns: watch::Receiver<Turns>,
     pub(super) stop: oneshot::Sender<()>,
     pub(super) keeper: JoinHandle<()>,
-    /// What this consumer watches, for the records with which the task keeps it active.
+    /// Tells the task what this consumer watches. The task adds this to the records that keep the consumer active.
     pub(super) says: watch::Sender<Watching>,
 }
 
@@ -52,8 +52,9 @@ impl Shell {
         }
     }
 
-    /// Updates the description of what this consumer watches, which is part of its records under `consumers/{id}`.
-    /// Changes made by people are sent at once. A summary is also written to the log.
+    /// Updates the description of what this consumer watches, which is part of its records under `consumers/{id}`. If
+    /// the mutes or the rules from the web page have changed, such a record is sent at once. Other changes wait for the
+    /// next regular record. A summary is also written to the log.
     pub(super) fn say_what_is_watched(&mut self) {
         let now = self.engine.watching();
         let runs_for = self.runs_for();
@@ -155,8 +156,8 @@ impl Shell {
         }
         let holds = self.holds();
         if holds != std::mem::replace(&mut self.holding, holds) && working {
-            // The time without samples is counted from now on, because the samples that arrived in the meantime are not
-            // processed yet.
+            // While this consumer processes no records, samples may arrive and wait. So when it begins to process
+            // records again, it counts the time without samples only from that moment on.
             let watching = (holds && self.connected).then(|| self.now_ms());
             self.engine.watch(watching);
             if holds {

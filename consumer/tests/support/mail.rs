@@ -91,8 +91,8 @@ fn converse(
     loop {
         let line = talk.hear()?;
         match line.get(..4).unwrap_or_default().to_uppercase().as_str() {
-            // Postfix with `reject_non_fqdn_helo_hostname` answers like this, and many servers use
-            // it.
+            // Postfix answers like this if `reject_non_fqdn_helo_hostname` is set, and many servers
+            // set it.
             "EHLO" | "HELO" if !line.contains('.') => {
                 talk.say("504 5.5.2 Helo command rejected: need fully-qualified hostname")?;
             }

@@ -57,7 +57,7 @@ pub struct Log {
     pub start: u64,
     /// How often a producer of the records in `turns` has registered.
     pub turn_takers: usize,
-    /// The number of records of alerts that are still refused with `busy`.
+    /// How many of the next records about alerts the fake broker refuses with the error `busy`.
     pub busy: usize,
     /// Whether the records by which a consumer becomes or stays active (turns) are refused, for
     /// example because its token does not allow them.

@@ -62,7 +62,8 @@ impl Topics {
         Self::Table(Table::default())
     }
 
-    /// Counts records of a topic in a block, which must be the last one.
+    /// Adds `records` to the number of a topic's records. `block` is the block that holds them. It must be the last
+    /// block of the segment.
     ///
     /// Only a new name is checked. A name that is not valid UTF-8 counts as the unknown topic, whose name is empty.
     pub(super) fn count(&mut self, topic: &[u8], block: usize, records: u64) {
@@ -115,9 +116,9 @@ impl Topics {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file (the sidecar). `numbers` must read from the
-    /// same bytes and end where they end, because the position of each topic is calculated from the number of bytes
-    /// that are left.
+    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file (the sidecar). `numbers` must read from
+    /// `bytes` and must reach to the end of `bytes`, because the position of each topic is calculated from the number
+    /// of bytes that `numbers` has not read yet.
     pub(super) fn decode(bytes: &Bytes, numbers: &mut Varints<'_>) -> Option<Self> {
         let behind = |numbers: &Varints<'_>, len: usize| {
             let end = bytes.len() - numbers.left();

@@ -95,8 +95,9 @@ pub(super) fn fit<'a>(
             let differs = behind.first().is_some_and(|b| !is_same(&own.header, &b.header));
             differs || end != resume || last.term > own.header.term
         }
-        // The entry after the hole cannot be read, because another hole follows or the log ends. If the given entries
-        // do not end with the offset at which the hole ends, the entry that was there does not follow them.
+        // The log's own entry after the hole cannot be read, because another hole follows or the log ends. But it is
+        // known that this entry began at the offset `resume`. If the given entries end at another offset, this entry
+        // does not follow them.
         None => end != resume,
     };
     if !differs {

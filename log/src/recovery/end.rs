@@ -112,7 +112,8 @@ impl Recovery<'_> {
                 tail.damages.push(damage.clone());
                 self.report.damaged.push(damage);
                 if !is_safe {
-                    // The bytes could not be copied. They stay in their segment, and the log continues in a new one.
+                    // The bytes after the last good batch could not be copied to another file. So they stay in their
+                    // segment, and the log continues in a new segment.
                     return Ok(Self::end_behind(lost, next));
                 }
             } else {

@@ -178,9 +178,9 @@ impl Writer {
         self.drop_segments(point)
     }
 
-    /// Returns the offset where the log continues after a purge past its end. Entries that were never committed may
-    /// have taken later offsets. They are truncated, because the name of each segment must be higher than that of the
-    /// previous one.
+    /// Returns the offset where the log continues after a purge past its end. If the log already reaches past this
+    /// offset, with entries that were never committed, its entries are truncated first. Otherwise the next segment,
+    /// which is named after the offset, could have a lower name than the previous one.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();

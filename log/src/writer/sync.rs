@@ -29,8 +29,9 @@ const QUICK_SYNC_US: u64 = 500;
 /// the log does not accept data that a hanging disk will not store.
 const PATIENCE_US: u64 = 2_000_000;
 
-/// The time after a sync within which an append is assumed to come from a caller that waited for that sync. Other
-/// callers may have waited too. Their appends share the next sync, which the writer thread makes.
+/// An append that comes within this time after a sync is not synced in the caller's thread. Its caller has probably
+/// waited for that sync. Other callers may have waited too, and will append at the same moment. So the append is left
+/// to the writer thread, which makes one sync for all of them.
 const BACK_TO_BACK_US: u64 = 30;
 
 /// A sync that is running.

@@ -32,7 +32,8 @@ impl Syncer {
         Ok(Self(files))
     }
 
-    /// Begins to sync a file. This does not wait, because only one sync runs at a time.
+    /// Begins to sync a file. The call does not wait: the writer begins a sync only when the previous one is finished,
+    /// so the thread's queue is empty.
     pub(super) fn sync(&self, file: Arc<dyn DiskFile>) -> io::Result<Told> {
         let (teller, told) = bounded(1);
         self.0.send(Wanted { file, teller }).map_err(|_| gone())?;

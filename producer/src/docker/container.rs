@@ -21,14 +21,14 @@ use crate::sample::Sample;
 /// How often the description of a container (its `info` record) is written if nothing has changed.
 const INFO_EVERY_US: u64 = 60_000_000;
 
-/// The number of consecutive failed readings after which the files of a container are searched again, if the container
-/// engine has not reported the end of the container.
+/// The number of consecutive failed readings after which the producer looks for the container's files again and reopens
+/// them, if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// How long late events from the container engine are ignored. If the engine does not report an event in time, the
-/// event is derived from the container's state. Events from before that moment are then already reported. The time is
-/// limited, and measured with the monotonic clock, because new events would otherwise seem old for a long time after
-/// the wall clock was set back.
+/// How long outdated events from the container engine are ignored. If the engine does not report an event in time, the
+/// producer derives the event from the container's state. Events of the engine with an earlier time are then outdated,
+/// because they are already reported. The period is limited, and measured with the monotonic clock, because new events
+/// would otherwise seem old for a long time after the wall clock was set back.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container may reach its limit within a second.
@@ -189,9 +189,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // This event shows that the end was requested. The events before it do not show this if the container
-                // was waiting for a restart after a failure when it was stopped, or if it ended a long time after the
-                // request.
+                // A `stop` event shows that the end was requested. The events before it do not show this if the
+                // container was waiting for a restart after a failure when it was stopped, or if it ended a long time
+                // after the request.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -203,8 +203,8 @@ impl Container {
                 Told::Oom
             }
             Action::Restart => {
-                // Podman also sends this event for automatic restarts, followed by a `start` event. The restart is
-                // marked as reported, so that the `start` event is not reported as another restart.
+                // Podman sends a `restart` event also for an automatic restart, followed by a `start` event. The
+                // restart is marked as reported, so that the `start` event is not reported as another restart.
                 self.restarts_told = self.details.restarts;
                 Told::Restart
             }
@@ -357,7 +357,7 @@ impl Container {
                 true
             }
             Err(error) => {
-                // The container has ended, and the container engine is about to report its end.
+                // Usually, the container has just ended, and the container engine is about to report its end.
                 debug!("{}: {error}", self.details.name);
                 self.failed_reads += 1;
                 if self.failed_reads >= FAILED_READS_MAX {

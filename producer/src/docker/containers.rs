@@ -4,9 +4,10 @@
 //! (`info`), its events (`events`), and its samples at each measurement. This code reads the kernel's files, but it
 //! never waits and never sends requests to the engine. [`super::watcher`] sends them.
 //!
-//! An event is written before the first sample that shows its effect, because both come from the same piece of news. If
-//! an event was missed because the engine was not available, it is derived from the container's changed state and
-//! written once. If the engine's own event arrives later, it is ignored.
+//! An event is written before the first sample that shows its effect. This is possible because the event and the
+//! container's new state come in the same piece of news. If an event was missed because the engine was not available,
+//! it is derived from the container's changed state and written once. If the engine's own event arrives later, it is
+//! ignored.
 //!
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.

@@ -96,8 +96,8 @@ impl Hierarchies {
         let v2 = matches!(memory, Group::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Group, file: &str| open(group.folder().join(file));
-        // The group with the CPU quota. In version 2, its counters are in the file with the CPU time, which is opened
-        // anyway.
+        // This is the control group with the CPU quota. In version 2 of control groups, the counters of the quota are
+        // in the same file as the CPU time, which is opened anyway.
         let quota = find("cpu");
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;

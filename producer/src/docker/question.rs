@@ -36,7 +36,7 @@ pub enum EngineQuestion {
     Measure,
 }
 
-/// The container engine's reply about a container; `None` if the container no longer exists.
+/// The container engine's reply about a container. Each variant contains `None` if the container no longer exists.
 #[derive(Debug)]
 pub enum Tale {
     /// The container's details.

@@ -5,9 +5,9 @@
 //! container engine's first list of containers. The file also stores whether a container's end was requested, because
 //! the engine forgets this.
 //!
-//! The file is a JSON object with container ids as keys, in the folder of the spool. It is not synced, because a
-//! measurement must not wait for a disk. If the folder is not writable, there is no file, and the next process knows
-//! nothing about earlier containers.
+//! The file is a JSON object with container ids as keys. It is in the spool folder, which also holds the records that
+//! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the folder is not writable,
+//! there is no file, and the next process knows nothing about earlier containers.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};

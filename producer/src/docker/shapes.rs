@@ -73,8 +73,8 @@ pub struct Listed {
 
 impl Listed {
     /// Whether the container may match the filter, so that its details must be requested. They are always requested if
-    /// the list gives only the image's id, because the image's name is then unknown. A name that contains another slash
-    /// belongs to a link to the container and is ignored.
+    /// the list gives only the image's id, because the image's name is then unknown. A name with a second slash, such
+    /// as `/db/web`, is the name of a link to the container and is ignored.
     #[must_use]
     pub fn may_fit(&self, filter: &Filter) -> bool {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
@@ -272,7 +272,7 @@ pub struct Throttling {
     /// The number of periods in which the container was stopped.
     #[serde(deserialize_with = "lenient")]
     pub throttled_periods: u64,
-    /// The total time for which the container was stopped, in nanoseconds.
+    /// The total time for which the container was paused because it had used up its CPU quota, in nanoseconds.
     #[serde(deserialize_with = "lenient")]
     pub throttled_time: u64,
 }

@@ -10,8 +10,8 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// The longest prefix that a topic of samples gets: that of the 30-day rollups, which the broker writes. Topics leave
-/// room for it.
+/// The longest prefix that is put before a topic of samples. The broker uses it for the topics of the records that
+/// combine 30 days. Topics of samples are short enough to leave room for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length of the longest topic of a container, without the names of the producer and the container.

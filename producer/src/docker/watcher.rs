@@ -98,7 +98,8 @@ pub struct Watcher<'a> {
     passed_over: HashSet<String>,
     /// The requests that wait for a reply in the background.
     asking: JoinSet<EngineAnswer>,
-    /// The containers of the requests in the background, each with the events that arrived after the request.
+    /// The containers about which a request still waits for a reply in the background, each with the events that
+    /// arrived after the request was sent.
     aside: HashMap<String, Vec<Happening>>,
     /// The number of requests about containers that timed out since the last reply.
     slow: u32,

@@ -18,8 +18,9 @@ use super::{ReadError, Root};
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// The number of bytes from which a reading may be incomplete. The kernel returns such files one page at a time and
-/// ends each part after a complete line (seq_file). No line of these files is longer than half a page. A reading
-/// shorter than that is therefore complete and needs no second call to find the end.
+/// ends each part after a complete line (seq_file). No line of these files is longer than half a page, so every part
+/// except the last has at least half a page. A shorter reading is therefore complete and needs no second call to find
+/// the end.
 const UNCUT_BYTES_MAX: usize = 2 << 10;
 
 /// The number of bytes after which reading stops. It is only a safeguard, because no file of a control group is longer.

@@ -11,8 +11,9 @@
 //! read-only root has free blocks, so its root is not taken for an image. The `disk` sample then describes the disk on
 //! which the container's root is stored.
 //!
-//! With `--host-root` the host's mounts are listed. A mount can be measured if it is visible below that folder, for
-//! example because the host's `/` is mounted there.
+//! `--host-root` names the folder where the host's files are mounted in the producer's container. The host's mounts are
+//! then listed instead of the container's. A mount can be measured if it is visible below that folder, for example
+//! because the host's `/` is mounted there.
 //!
 //! A request to a network file system whose server is down blocks until the server is back. Each request that may block
 //! therefore runs in its own thread, with at most one thread per file system. Only a process that does not fork may

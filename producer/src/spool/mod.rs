@@ -271,8 +271,8 @@ impl Spool {
         Vec::new()
     }
 
-    /// Notes that a broker has answered for a record that was handed out. Deletes the file of the record after the last
-    /// answer for its records.
+    /// Notes that a broker has answered for a record that was handed out for sending. Deletes the file that contains
+    /// the record if all records in this file are now answered.
     pub fn done(&mut self, sequence: u64) {
         let holds = |segment: &Segment| {
             segment.loaded && (segment.first..=segment.last).contains(&sequence)

@@ -386,8 +386,8 @@ fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     let first = scene.wait_for(topic, |_| true);
     let both_given_up = |log: &str| log.matches("a container is skipped").count() == 2;
     assert!(!both_given_up(&producer.log()), "other containers had to wait: {}", producer.log());
-    // The event of the second container is reported after the request about it was given up. The
-    // events of other containers are reported at once.
+    // The producer reports the event of the container `half` only after it has given up its request
+    // about this container. It reports the events of other containers at once.
     let nanos = 4_000_000_000_000_000_000;
     engine.tell(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
     engine.tell(&event("oom", ID, nanos + 1, &json!({})));
@@ -411,8 +411,9 @@ fn one_whose_image_has_lost_its_name_is_watched_on() {
     scene.wait_for("metrics/docker/p1/web/state", |_| true);
     scene.engine.stop();
     wait_for_the_loss(&producer);
-    // Meanwhile another image was given the name of the container's image, so the container engine
-    // lists only the image's hash. The first of the container's names is that of a link.
+    // While the container engine is stopped, another image gets the name of the container's image.
+    // The engine then lists only the hash of the container's image. It also lists the name of a
+    // link to the container, `/tmp/alias`, before the container's own name.
     scene.engine.answer(
         "/containers/json",
         json!([
@@ -452,8 +453,8 @@ fn an_event_that_is_older_than_the_one_before_it_is_told() {
     scene.wait_for("metrics/docker/p1/web/state", |_| true);
     scene.wait_for("metrics/docker/p1/db/state", |_| true);
     let nanos = 4_000_000_000_000_000_000;
-    // Events with the same time, with an earlier time, and from a clock that was set back by an
-    // hour.
+    // The first two events have the same time. The third is half a second older, and the fourth
+    // comes from a clock that was set back by an hour.
     for (id, name, nanos) in [
         (ID, "web", nanos),
         ("dddd", "db", nanos),

@@ -12,8 +12,8 @@ use tokio::time::{Duration, timeout};
 
 use super::{Kit, number_in};
 
-/// How long a client waits for an answer. A broker takes at most 5 s for a record; the rest allows for a broker that
-/// was stopped.
+/// How long a client waits for an answer. A broker takes at most 5 s to answer for a record. The other 3 s are for a
+/// broker that was suspended in the meantime.
 pub const PATIENCE: Duration = Duration::from_secs(8);
 
 /// The maximum length of a line that a simulated client receives, in bytes.
@@ -173,7 +173,7 @@ impl Connection {
     }
 
     /// Fetches records as [`Self::fetch`] does. If the answer reached the end of the partition, reports this end to the
-    /// oracle.
+    /// oracle, which checks what the clients see.
     pub async fn fetch_on(
         &mut self,
         kit: &Kit,

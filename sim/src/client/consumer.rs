@@ -22,7 +22,8 @@ pub struct Consumer {
     pub persistent: bool,
 }
 
-/// How long a consumer waits for a line before it considers an acknowledgement.
+/// How long a consumer waits for a line. If none arrives, a persistent consumer acknowledges the received records in
+/// half of the cases.
 const GLANCE: Duration = Duration::from_millis(250);
 
 struct Session {

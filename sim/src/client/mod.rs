@@ -49,7 +49,7 @@ pub struct Kit {
     pub dice: Dice,
     /// The ports of the brokers.
     pub gates: Gates,
-    /// Reports what the client does and sees to the oracle, which checks it.
+    /// Reports to the oracle what the client does and sees. The oracle checks these reports.
     pub teller: Teller,
     /// The current phase of the simulation.
     pub stage: watch::Receiver<Stage>,

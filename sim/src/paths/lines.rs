@@ -53,7 +53,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
     for _ in 0..rounds {
         for read in commands.chunks(records_a_read) {
             let mut bodies = [BodyBuilder::new(), BodyBuilder::new()];
-            // A real connection also reserves space, because it knows how much data arrived last.
+            // Reserve space, as a real connection does: it knows the size of the data that it has just read.
             bodies.iter_mut().for_each(|body| body.reserve(READ_BYTES / 2));
             for command in read {
                 let Command::Produce { topic, key, payload } = command else { continue };

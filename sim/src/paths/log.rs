@@ -43,7 +43,7 @@ pub fn append(rounds: u64) -> anyhow::Result<u64> {
     Ok(rounds * TOPICS)
 }
 
-/// Opens a log that has no index, and searches it for a topic with the new index.
+/// Opens a log that has no stored index, so that the index is built. Then searches the log for a topic with this index.
 pub fn index(rounds: u64) -> anyhow::Result<u64> {
     let disk = MemoryDisk::new();
     // The log is synced, because data that was not synced would be written again at each opening.
@@ -64,7 +64,7 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
             if next == end {
                 break;
             }
-            // A reader reads at least one batch, and then searches again after it.
+            // Skip one batch, because a real reader reads at least one batch before it searches again.
             next = end.min(Offset(next.0 + BATCH_RECORDS));
             found += 1;
         }

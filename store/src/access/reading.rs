@@ -66,7 +66,7 @@ impl Access {
         newest::newest(&self.store.partitions, patterns)
     }
 
-    /// Like [`Self::newest`], but for async tasks: it lets other tasks run in between.
+    /// Like [`Self::newest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
     pub async fn newest_in_turns(&self, pattern: &Pattern) -> AllNewest {
         let mut all = AllNewest::default();
         for partition in self.store.partitions.iter() {

@@ -137,7 +137,8 @@ pub async fn join(
     let own = joiner.dir.identity().cluster;
     peers.set_cluster(&own);
     door.set_cluster(&own);
-    // Continue to answer, because the broker that forms the cluster may repeat its request after a crash.
+    // Continue to answer requests to form the cluster, because the broker that sends them may repeat them after a
+    // crash.
     let Joiner { mut wishes, .. } = joiner;
     tokio::spawn(async move {
         while let Some((form, answer)) = wishes.recv().await {
@@ -147,7 +148,8 @@ pub async fn join(
     Ok(begin)
 }
 
-/// Returns how a new Raft group begins that has a copy on each of these brokers, given by number and address.
+/// Returns how a new Raft group begins if these brokers have its copies. Each broker is given by its number and
+/// address.
 fn with(members: &[(u64, String)]) -> Begin {
     let peer = |(id, address): &(u64, String)| Peer { id: BrokerId(*id), address: address.clone() };
     Begin::With(members.iter().map(peer).collect())
@@ -179,7 +181,8 @@ impl Joiner<'_> {
             });
         }
         if has_begun || self.founders.len() <= 1 {
-            // A single broker, or a data directory of the first version, which supported only single brokers.
+            // This is a single broker, or its data directory is from the first version, which supported only single
+            // brokers.
             self.dir.set_cluster(&draw(), Vec::new())?;
             return Ok(self.alone());
         }

@@ -86,7 +86,8 @@ impl Mender<'_> {
                             }
                             Filled::None(why) => {
                                 useless = Some((given, why.clone()));
-                                // Read the log again, because fewer of its entries may be readable than before.
+                                // Read the log again. More entries may have become unreadable since the last time, and
+                                // must be requested too.
                                 lacking = self.write(dir, Vec::new()).await?;
                                 why
                             }
@@ -303,7 +304,7 @@ enum Filled {
 /// The lost entries that this broker requests from another one to repair a damaged place in its log.
 struct Wanted<'a> {
     hole: &'a Damage,
-    /// Set if the lost entries were at the end of the log. There, other entries may have replaced them.
+    /// Set if the lost entries were at the end of the log. A later leader may have replaced such entries with others.
     lost_end: Option<LostEnd>,
     /// The first entry of the log that can be compared with another broker's log.
     first: u64,

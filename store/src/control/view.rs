@@ -18,7 +18,7 @@ use crate::store::Store;
 /// The cluster, as one of its brokers sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClusterView {
-    /// The cluster's name: the first digits of its id, which only its brokers know.
+    /// The cluster's name: the first digits of its id. Only the cluster's brokers know the whole id.
     pub cluster: String,
     /// The broker that replied.
     pub answered_by: u64,

@@ -43,7 +43,8 @@ const LATE_MS: u64 = 24 * HOUR_MS;
 /// The maximum number of topics that are read at once. Their new records take some 3 MB of memory.
 const TOGETHER: usize = 128;
 
-/// The number of bytes of records that are stored together: as many as one read of a client's connection has at most.
+/// When the new 30-day rollups have this many bytes, they are stored before more are added. One read of a client's
+/// connection also returns at most this many bytes of records.
 const STORED_BYTES: usize = 256 << 10;
 
 /// Writes 30-day rollups of all topics below `metrics/` until the broker stops.

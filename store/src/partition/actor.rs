@@ -65,8 +65,8 @@ pub(super) struct ActorState {
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// The role in which this broker last stopped sending batches, and the time until which it does not begin again in
-    /// the same role.
+    /// The role in which this broker last stopped sending batches, and the time until which it sends no batches in the
+    /// same role.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -133,10 +133,10 @@ impl Actor {
         }
     }
 
-    /// Takes back the `Leading`, with which callers stored records while the actor was idle. If a caller is still
-    /// writing with it, perhaps to a disk that hangs, this function waits for that caller. Meanwhile it accepts batches
-    /// from the mailbox, and answers their callers with an error when their time is up. The actor is the next to get
-    /// the lock, so no caller can overtake these batches.
+    /// Takes back the `Leading`, the object that stores records. Callers could use it while the actor was idle. If a
+    /// caller is still writing with it, perhaps to a disk that hangs, this function waits for that caller. Meanwhile it
+    /// accepts batches from the mailbox, and answers their callers with an error when their time is up. The actor is
+    /// the next to get the lock, so no caller can overtake these batches.
     async fn take_back(&mut self) {
         let mut leading = std::pin::pin!(self.inbox.take_back());
         loop {
@@ -315,7 +315,8 @@ impl Actor {
         Parcel::join(parcels)
     }
 
-    /// Takes the next batch that may be sent from the queue or the mailbox.
+    /// Returns the next batch to send: the first of the queue, or of the mailbox if the queue is empty. Sends back
+    /// records that another broker has forwarded if they can no longer be accepted.
     fn take(&mut self) -> Option<Parcel> {
         let role = match &self.state.way {
             Way::Leading(leading) => Role::Leads(leading.term()),

@@ -56,12 +56,13 @@ pub(super) struct Admitted {
     pub(super) body: Option<Body>,
     /// The sequence numbers of the new records in the batch.
     pub(super) let_in: LetIn,
-    /// The result for each record; `None` if all of them are new, in their order.
+    /// The result for each record; `None` if all records are new, and are therefore stored in the order of the batch.
     pub(super) each: Option<Vec<Each>>,
 }
 
 impl Admitted {
-    /// Accepts a batch without sequence numbers (PRODUCE_ONCE), in which all records count as new.
+    /// Accepts a batch in which no record has a sequence number, because none was sent with PRODUCE_ONCE. Repeats
+    /// cannot be recognized then, so all records count as new.
     pub(super) fn all(body: Body) -> Self {
         Self { body: Some(body), let_in: LetIn::default(), each: None }
     }

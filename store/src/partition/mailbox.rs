@@ -45,7 +45,7 @@ pub(super) struct Inbox {
     seat: Arc<Seat>,
 }
 
-/// The place through which the actor lends its [`Leading`] to callers.
+/// The place where the actor leaves its [`Leading`], the object that stores records, so that callers can use it.
 #[derive(Default)]
 struct Seat {
     /// The `Leading` while it is lent. Locked while a caller uses it.
@@ -130,7 +130,8 @@ impl Inbox {
         async move { seat.woken.notified().await }
     }
 
-    /// Ends the time in which callers store records themselves. Returns the `Leading` that they used.
+    /// Ends the time in which callers store records themselves. Returns the `Leading`, the object with which they did
+    /// so.
     pub(super) fn take_back(&self) -> impl Future<Output = Option<Leading>> + Send + use<> {
         let seat = self.seat.clone();
         async move { seat.free.lock().await.take() }

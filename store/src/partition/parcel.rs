@@ -40,9 +40,10 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    /// Creates a parcel with the records of one caller, of which `once` have a sequence number (PRODUCE_ONCE). The
-    /// permit is released when it is known whether the records are stored. Within a little more than [`PRODUCE_WAIT`]
-    /// the receiver gets an answer, which says where the records are stored, or why they are not.
+    /// Creates a parcel with the records of one caller, of which `once` have a sequence number (PRODUCE_ONCE). `permit`
+    /// is their share of a memory budget, which is released when it is known whether the records are stored. Also
+    /// returns the channel on which the caller gets its answer: where the records are stored, or why they are not. The
+    /// answer comes within a little more than [`PRODUCE_WAIT`].
     #[must_use]
     pub fn new(
         body: Body,
@@ -86,8 +87,9 @@ impl Parcel {
     /// Joins parcels into one, in their order. Returns `None` if there are no parcels.
     ///
     /// The times of each parcel are moved to follow directly after those of the parcel before it. Otherwise the times
-    /// in a batch from two brokers would be as far apart as the clocks of these brokers. The leader moves each batch
-    /// behind the partition's newest time, so every such batch would take the partition's times further ahead.
+    /// in a batch from two brokers would be as far apart as the clocks of these brokers. The leader makes the times of
+    /// each batch later than the partition's newest time, so every such batch would take the partition's times further
+    /// ahead.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();

@@ -37,8 +37,9 @@ const MET_COSTLY: usize = 1 << 12;
 #[derive(Debug, Clone)]
 struct SubscriptionPosition {
     start: Vec<Offset>,
-    /// The subscription's position when the connection last went back to older records, for a new subscription. The
-    /// current position is this one or [`Live::walk`], whichever is higher.
+    /// The position that this subscription had when [`Live::walk`] was last set back, or `start` if that has not
+    /// happened since it was added. `walk` is set back when a new subscription starts at older records. The current
+    /// position of this subscription is `next` or `walk`, whichever is higher.
     next: Vec<Offset>,
 }
 

@@ -25,7 +25,7 @@ const TURN_BYTES_MAX: usize = 256 << 10;
 /// Decides which topics are wanted.
 pub struct TopicFilter {
     matcher: Matcher,
-    /// The same test of a topic, in the form in which the log applies it to the names in its indexes.
+    /// The same test as `matcher`, in the form in which the log applies it to the topic names in its indexes.
     test: Box<dyn Fn(&str) -> bool + Send + Sync>,
     /// Finds the name of the topic, if only one is wanted. This takes a fraction of the time of going through a batch's
     /// records.

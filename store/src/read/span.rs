@@ -17,7 +17,8 @@ use super::when::{Stretch, When};
 use crate::error::StoreError;
 use crate::partition::Partition;
 
-/// The cost of the index search for one read, expressed in bytes. It is added to the number of bytes that were read.
+/// The cost of the index search before each read, expressed in bytes. It is added to the number of bytes that were
+/// read, so that the caller's limit on bytes also limits the number of searches.
 const READ_COST_BYTES: usize = 4 << 10;
 
 /// The names of the wanted topics of a partition. The topics of all records, also of those that are skipped, are looked

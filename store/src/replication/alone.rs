@@ -195,7 +195,7 @@ impl Alone {
     fn apply(&self) {
         if self.apply_synced() {
             // Save how far the log is committed, as a hint for programs that read the folder without opening the log.
-            // It may wait for the disk, so no lock is held.
+            // This call may wait for the disk, so no lock is held.
             self.log.save_committed(codec::encode_log_id(self.state.applied().as_ref()));
             self.state.checkpoint_when_due();
         }

@@ -226,7 +226,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 }
 
-/// Returns the index from a log's stored committed mark, for programs that read a folder without opening the log.
+/// Decodes the index of the last committed entry from the bytes that a log has saved, for programs that read a folder
+/// without opening the log.
 #[must_use]
 pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
     codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))

@@ -42,7 +42,7 @@ impl Members {
 pub struct View {
     /// The current Raft term.
     pub term: Term,
-    /// The role of this broker in that term. [`Group::role`] may still return the role of an earlier term.
+    /// The role of this broker in the current term. [`Group::role`] may still return the role of an earlier term.
     pub role: Role,
     /// The last entry in this broker's log.
     pub last: Option<RaftIndex>,

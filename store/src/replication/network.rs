@@ -62,7 +62,8 @@ pub(super) struct Client {
     group: GroupId,
     target: BrokerId,
     terms: Arc<Terms>,
-    /// The kind of this client's AppendEntries messages. Entries and heartbeats use different connections.
+    /// The kind of this client's AppendEntries messages. It decides which connection carries them: entries and
+    /// heartbeats use different ones.
     appends: Kind,
 }
 

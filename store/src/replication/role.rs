@@ -40,7 +40,8 @@ type Metrics = openraft::RaftMetrics<Types>;
 /// Keeps `roles` up to date until the group stops.
 ///
 /// openraft's full metrics change three times for each record, but its server metrics change only with the leader.
-/// Waiting only for changes of the server metrics saves a tenth of the CPU time that a single record in flight takes.
+/// Waiting only for changes of the server metrics saves a tenth of the CPU time for each record when records are stored
+/// one at a time.
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
     let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
     roles.send_replace(role_of(&metrics.borrow_watched(), me));

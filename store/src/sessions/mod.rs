@@ -1,8 +1,9 @@
 //! Persistent consumers: their registrations and their positions.
 //!
 //! Registrations and acknowledged offsets are part of the cluster's metadata: they are commands in a separate Raft
-//! group (`metadata`). There can be thousands of acknowledgements at a time. They are gathered while one command is
-//! being written, and the next command carries the newest offset of each consumer and partition ([`Sessions::run`]).
+//! group (`metadata`). There can be thousands of acknowledgements at a time. While one command is being written, this
+//! broker collects the acknowledgements that arrive. The next command carries the newest offset of each consumer and
+//! partition ([`Sessions::run`]).
 //!
 //! Invariant: the acknowledged offset of a consumer never decreases.
 
@@ -36,7 +37,8 @@ const FORGET_AFTER: Duration = Duration::from_hours(30 * 24);
 /// How often the metadata records that a connected consumer is still in use, although it acknowledges no records.
 const HEARD_EVERY: Duration = Duration::from_hours(24);
 
-/// The size in bytes at which the metadata's log is purged. The current metadata is in the checkpoint.
+/// The size in bytes at which the metadata's log is purged. The purged entries are not needed, because the checkpoint
+/// holds the current metadata.
 const METADATA_BYTES_MAX: u64 = 64 << 20;
 
 /// How often the size of the metadata's log is checked.
@@ -122,8 +124,8 @@ impl Drop for Connected {
     }
 }
 
-/// The number of gathered acknowledgements that are durable, and the error that prevents further ones from becoming
-/// durable.
+/// How many of the acknowledgements that consumers have sent to this broker are durable, and the error because of which
+/// the others cannot become durable.
 #[derive(Debug, Clone, Default)]
 struct Durable {
     count: u64,
@@ -282,8 +284,9 @@ impl Sessions {
         }
     }
 
-    /// Writes the gathered acknowledgements and purges the log when it is too large, until `stop` is cancelled. Then
-    /// tries once more to write the remaining acknowledgements.
+    /// Writes the acknowledgements that consumers have sent to this broker to the metadata's log, and purges this log
+    /// when it is too large. Does both until `stop` is cancelled. Then tries once more to write the remaining
+    /// acknowledgements.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         // These tasks run concurrently, so that a purge that has to wait does not delay acknowledgements. The purge
         // runs even if no client acknowledges here, because this broker's copy also holds the acknowledgements made at

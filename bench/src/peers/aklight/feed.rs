@@ -8,8 +8,8 @@ use memchr::{memchr, memrchr};
 use super::{number, shown};
 use crate::peers::{Feed, Found, Place};
 
-/// The number of records that one FETCH asks for. Iggy, another message broker, was asked for the same number at a time
-/// when it was compared with AKLight.
+/// The number of records that one FETCH asks for. When Iggy, another message broker, was measured for comparison, its
+/// client asked for the same number of records in each request.
 const FETCH_RECORDS: u64 = 10_000;
 
 /// The beginning of a line that holds a record.

@@ -1,8 +1,9 @@
 //! The sending side of AKLight, which also checks the acknowledgements.
 //!
 //! Each `ACK` must name the topic of the next record that was sent. If no other connection sends, its offset must be
-//! one above the last offset of its partition. A wrong acknowledgement ends the measurement with an error. For
-//! cumulative acknowledgements, only their number is checked.
+//! one above the last offset of its partition. A cumulative acknowledgement (`ACKS`) contains only a number of records.
+//! For these, the publisher checks only that the broker does not acknowledge more records than were sent. A wrong
+//! acknowledgement ends the measurement with an error.
 
 use std::sync::Arc;
 

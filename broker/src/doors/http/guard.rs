@@ -4,7 +4,7 @@
 //! also reach this broker, from inside the user's network.
 //!
 //! - Browsers say in `Sec-Fetch-Site` whether a request comes from a page of another site. Such requests are refused,
-//!   even for a plain `<img>`. Browsers send this header only to `https` and to this machine.
+//!   even for a plain `<img>`. Browsers send this header only to `https` addresses and to `localhost`.
 //! - Browsers name the page's `Origin` in every POST. It must be equal to the `Host`, or be a known name of the broker,
 //!   because a reverse proxy may replace the `Host`.
 //! - A page may let its own name resolve to the broker's address (DNS rebinding). Then `Origin` and `Host` agree, but
@@ -12,10 +12,10 @@
 //!   a dot, names under domains that nobody can buy, the brokers' own names, and those of `--http-hosts`.
 //! - A POST must be JSON ([`read_json`]), because a page can send a form or a text to any address without a preflight
 //!   request. Only a custom metric may be a bare number, as scripts send it. Browsers send the `Origin` with such a
-//!   request too.
+//!   request too, so a page of another site is still refused.
 //!
-//! Programs other than browsers send neither of the first two headers. The page's own files contain no data, so every
-//! client can get them. This way the page can show what is refused and why.
+//! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The page's own files contain no data, so
+//! every client can get them. This way the page can show what is refused and why.
 //!
 //! This is not authentication. Every client that can connect to the port may read and change data.
 

@@ -98,8 +98,8 @@ pub(super) async fn wait_turn(
     request: Request,
     next: Next,
 ) -> Response {
-    // The whole request must arrive before it counts towards the limit of its kind. Until then, the broker waits for
-    // the client, not the client for the broker.
+    // The request counts towards the limit of its kind only after all of it has arrived. Otherwise, a client that sends
+    // slowly would keep the requests of others waiting.
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(body, BODY_BYTES_MAX).await else {
         let text = format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete");
@@ -109,8 +109,9 @@ pub(super) async fn wait_turn(
         Problem::passing("too many requests at the moment: try again, or ask another broker")
             .into_response()
     };
-    // While the request waits, the broker may need the place of its connection for another client. Then the request
-    // must end here, because hyper does not check the socket while it has further requests to read.
+    // While the request waits, the broker may give the place of its connection to another client. The socket then
+    // returns an error, but hyper does not use the socket while it still has received requests to process. So the
+    // request must end here.
     let place = tokio::select! {
         place = places.wait(lease.from()) => place,
         () = sleep(TURN_WAIT) => return busy(),

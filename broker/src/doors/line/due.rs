@@ -15,7 +15,8 @@ use super::shared::{BatchLines, Numbers, SharedLines};
 #[derive(Default)]
 pub(super) struct DueLines {
     decided: Decided,
-    // The numbers that this connection gives to topics in batches that no other subscriber is expected to read.
+    // The numbers of the topics in batches that only this connection is expected to read. In all other batches, topics
+    // have the numbers that `SharedLines` gives them.
     numbers: Numbers,
 }
 
@@ -185,8 +186,8 @@ mod tests {
                 }
                 let batch = batch(nth as u64, 1, base, records);
                 base = batch.header.end_offset().0;
-                // The search begins where the last one ended, or at the start of a new
-                // subscription, which may be in the middle of a batch.
+                // The connection continues after the records that it has already checked, or at the
+                // start of a new subscription, which may be in the middle of a batch.
                 let partition = PartitionId(0);
                 let from = live.next(partition).min(batch.header.end_offset());
                 let mut show = |partition, offset, record: &aklight_common::record::Record<'_>| {

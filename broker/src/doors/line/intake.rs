@@ -21,8 +21,9 @@ use crate::places::Place;
 /// The maximum number of bytes in one read of the socket, at first.
 const READ_BYTES: usize = 64 << 10;
 
-/// The maximum number of bytes in one read, for clients that fill smaller reads. The records of one read become one
-/// entry in each partition's log, and an entry costs as much as some hundred records.
+/// The maximum number of bytes in one read. Reads grow up to this size as long as the client fills each of them. Large
+/// reads are cheaper, because the records of one read become one entry in each partition's log, and an entry costs as
+/// much as some hundred records.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// The minimum budget of a connection, in bytes, for lines that wait for their replies. The budget is also at least as

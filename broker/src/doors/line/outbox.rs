@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::lines::{WantedRecords, Written};
 
-/// The number of bytes that are collected before they are written in the middle of a long reply. With a full buffer,
-/// the system call costs only a small part of a microsecond for each line.
+/// While a long reply is being made, its lines are collected and written whenever there are this many bytes. With so
+/// many bytes in one write, the system call costs only a small part of a microsecond for each line.
 const LARGE: usize = 64 << 10;
 
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.

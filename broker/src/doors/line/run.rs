@@ -99,7 +99,8 @@ impl RunBuilder {
 
     /// Adds a refusal as the reply to the next command.
     pub(super) fn refuse(&mut self, error: WireError) {
-        // A fixed size is added, because the shortest lines have the longest replies.
+        // The error needs memory until it is sent. Its size does not depend on the length of the refused line, so a
+        // fixed number is added.
         self.bytes += REFUSAL_BYTES;
         self.slots.push(Slot::Refused);
         self.refusals.push(error);
@@ -145,8 +146,8 @@ impl RunBuilder {
         self.slots.push(Slot::Batch { partition, topic: self.text.span(record.topic) });
     }
 
-    /// Sends each partition its batch. Waits a few seconds for memory and for room in the partition's queue. If
-    /// either is still missing, the records are refused, and the ticket says so.
+    /// Sends each partition its batch. Waits a few seconds for memory and for room in the partition's queue. If either
+    /// is still missing, the records are refused. The result of each batch, also a refusal, arrives in its [`Ticket`].
     pub(super) async fn dispatch(&mut self) -> ProducedRun {
         let tickets = self.writer.hand_in().await;
         self.bytes = 0;

@@ -5,9 +5,9 @@
 //! topics gets ranges of these lines. Topics are numbered, so that a subscriber checks each topic only once, and then
 //! finds the result in its own table by the number.
 //!
-//! Invariants: Only committed batches get here, and those never change. Even so, a batch is identified by its entry and
-//! term, not by its position. At most [`KEPT_BYTES_MAX`] are kept, and no lines are kept while there are fewer than two
-//! subscribers.
+//! Invariants: Lines are made only from committed batches, which never change. As a further precaution, kept lines are
+//! found by the index and term of the batch's Raft entry, and not by the offset of its first record. The kept lines
+//! take at most [`KEPT_BYTES_MAX`] bytes. No lines are kept while there are fewer than two subscribers.
 //!
 //! Lines are not kept for batches that are far from the end of the log or very long. A subscriber that reads such a
 //! batch makes the lines for itself, with its own numbers of topics, and no other subscriber waits for that.
@@ -30,8 +30,8 @@ use super::outbox::make_room;
 /// of a fast producer. A subscriber that keeps up never lags by more.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
-/// The maximum number of batches that are kept, however small they are. Every search for a batch goes through this
-/// list.
+/// The maximum number of batches whose lines are kept, however small they are. The limit is low, because every search
+/// for a batch goes through all of them.
 const KEPT_MAX: usize = 64;
 
 /// The maximum number of topics that are numbered at once. When it is reached, a new numbering begins.

@@ -119,8 +119,8 @@ fn up_to_a_refused_one(
     })
 }
 
-/// Returns the reply or the error of a call. After an error, the connection (`link`) is not used again. A timeout is
-/// counted, and several in a row have the same effect.
+/// Returns the reply or the error of a call. If the call failed, no further messages are sent over its connection
+/// (`link`). If it only timed out, the connection is still used, until several calls in a row have timed out.
 fn outcome<T>(
     links: &Links,
     link: &Arc<Link>,

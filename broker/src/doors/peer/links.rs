@@ -1,10 +1,10 @@
 //! The connections to other brokers. There is one for each address and class of messages (lane), such as heartbeats or
 //! snapshots. It is made when it is first needed.
 //!
-//! What is known about a broker is only valid while its connection works. So a connection (link) that fails is dropped,
-//! and the next message starts again: the name is resolved again, and there is no pause before the attempt. If a
-//! connection accepts messages but brings no replies, because the machine is gone or the network is cut, it is dropped
-//! after [`TIMEOUTS_MAX`] messages.
+//! A connection (link) that fails is dropped. The next message makes a new connection at once, without a pause. The new
+//! connection resolves the broker's name again, because the old address may no longer be valid. If a connection accepts
+//! messages but brings no replies, because the machine is gone or the network is cut, it is dropped after
+//! [`TIMEOUTS_MAX`] messages.
 //!
 //! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm. Calls in progress go on, and the
 //! connection closes after the last of them.
@@ -25,8 +25,8 @@ use super::wire::peer_client::PeerClient;
 /// A further one replaces the one that has not been used for the longest time, for example that of a removed broker.
 const LINKS_MAX: usize = 64;
 
-/// The number of messages in a row without a reply in time after which a connection is dropped. With heartbeats, this
-/// takes about a second. A broker that is only slow replies to some of them.
+/// A connection is dropped when this number of messages in a row got no reply in time. If the messages are heartbeats,
+/// this takes about a second. A broker that is only slow replies to some messages in time, so its connection is kept.
 const TIMEOUTS_MAX: u32 = 4;
 
 /// A connection to one broker, for one class of messages (lane).
@@ -47,7 +47,8 @@ pub(super) struct Links {
 #[derive(Default)]
 struct Open {
     links: HashMap<(String, Lane), Used>,
-    /// The number of times that a link was used so far. It shows which link was used last.
+    /// Counts the uses of all links. Each link keeps the count of its last use (`last`), so the link with the lowest
+    /// one has been unused for the longest time.
     now: u64,
 }
 
@@ -132,7 +133,7 @@ mod tests {
 
     const FOR_EVER: Duration = Duration::from_secs(30);
 
-    /// Returns a listener, and a function that returns as many different addresses of it as needed.
+    /// Returns a listener, and a function that returns a different address of the listener for each number.
     async fn listener() -> (TcpListener, impl Fn(usize) -> String) {
         let listener = TcpListener::bind("0.0.0.0:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();

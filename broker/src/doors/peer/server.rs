@@ -56,8 +56,8 @@ const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
 /// How long no connection is accepted after an accept failed because file handles or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a shutdown waits for messages that are being answered. By the end of this time, other brokers have long
-/// switched to the next leader.
+/// How long a shutdown waits for messages that are being answered. A longer wait is not useful, because other brokers
+/// have long switched to the next leader by then.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds.
@@ -80,7 +80,8 @@ pub(super) async fn serve_with(
     stopping: CancellationToken,
     first_message_max: Duration,
 ) -> io::Result<()> {
-    // A child token, because it is also cancelled when the listener fails, and that must not stop the whole broker.
+    // This function also cancels its token when the listener fails. It uses a child token, because cancelling the
+    // caller's token would stop the whole broker.
     let stopping = stopping.child_token();
     let places = Places::new(CONNECTIONS_MAX, Duration::ZERO, clock);
     let connections = TaskTracker::new();
@@ -91,7 +92,8 @@ pub(super) async fn serve_with(
         loop {
             let Some((socket, from)) = accept(&listener).await? else { continue };
             let place = Arc::new(places.wait(from.ip()).await);
-            // Any of these connections may be replaced, because a broker connects again when it has something to send.
+            // A later connection may replace this one at any time. The other broker then connects again when it has
+            // something to send.
             place.serve(false);
             let (handler, stopping) = (handler.clone(), stopping.clone());
             let desk = Desk { handler, stopping, first_message_max, place: place.clone() };

@@ -26,7 +26,7 @@ use super::links::Links;
 use super::server::serve_with;
 use super::{GrpcTransport, STREAM_WINDOW, serve, wire};
 
-/// Longer than any step of these tests takes. A step that takes longer would never end.
+/// The time limit for each step of these tests. A step that reaches it would never end.
 const FOR_EVER: Duration = Duration::from_secs(30);
 
 const MIB: usize = 1 << 20;
@@ -532,8 +532,8 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
     let _ = timeout(FOR_EVER, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
-    // The quiet connection was made before the silent one, so its time limit would have expired
-    // first.
+    // The connection of `quiet` was made before that of `silent`. If the time limit also applied to
+    // it, the broker would have closed it first.
     sender.send(say("still there?")).await.expect("taken");
     assert!(quiet.next().await.expect("an answer").is_ok());
 }

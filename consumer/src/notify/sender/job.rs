@@ -18,12 +18,14 @@
 //! Follow: what became of the accepted message?
 //!     it arrived                          ─▶ delivered
 //!     it failed                           ─▶ as for the answer to Send
-//!     not known yet                       ─▶ Follow, after a pause; delivered if asked often enough
+//!     not known yet                       ─▶ Follow, after a pause; delivered after the last question
 //!     the question is refused             ─▶ delivered
 //! ```
 //!
 //! A new message begins with Send. A message that may have been sent before a crash begins with Ask, or with Follow if
-//! the service's id of it is known. In Send and Ask, a message that is too old to be news is given up (dead).
+//! the service's id of it is known. In Send and Ask, a message that is too old to be news is given up (dead). In
+//! Follow, the number of questions is limited, and the message counts as delivered unless the service says that it
+//! failed.
 //!
 //! Attempts to send are not counted, because an outage may last for any time. After a temporary failure, the message is
 //! tried again until it is too old to be news. The pauses between attempts double up to a limit.

@@ -35,7 +35,7 @@ pub struct Patience {
 impl Default for Patience {
     /// Returns values that are suitable for messages to people. An alert should arrive within seconds if possible, or
     /// within a few minutes by another channel. After an outage of at most half an hour, it should arrive within a
-    /// minute. Twilio itself holds messages for up to four hours.
+    /// minute. These values do not limit how long Twilio keeps a message that it has accepted: up to four hours.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),

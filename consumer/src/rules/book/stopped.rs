@@ -20,12 +20,14 @@ const STOPPED: &str = "it sends no more samples, so it is not known whether this
 /// that is restarted at once keeps its alerts.
 const PART_GONE_AFTER_MS: u64 = 30_000;
 
-/// A part of a machine, such as a container, counts as stopped only after this number of samples has arrived from the
-/// other parts. If all parts were interrupted, the first samples afterwards do not prove that one part has stopped.
+/// A part of a machine, such as a container, counts as stopped only after this number of samples has arrived for
+/// another topic of the same container or machine. If no samples arrived at all for a while, the first ones afterwards
+/// do not prove that one part has stopped.
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
-    /// Ends the threshold alerts of machines and containers that send no more samples, if a firing rule reports that.
+    /// Ends the threshold alerts of topics that receive no more samples, if a rule about missing samples is firing for
+    /// their machine or container.
     pub(super) fn end_silent(
         &mut self,
         now_ms: u64,

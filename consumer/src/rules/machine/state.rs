@@ -10,8 +10,9 @@ use super::Reading;
 /// late.
 const INTERVALS_MISSED: u64 = 3;
 
-/// The maximum gap between two samples across which a value counts as beyond its limit all the time, unless the rule's
-/// `for` is longer. The values within a longer gap are unknown. A minute is many times the usual distance of samples.
+/// If two samples are beyond the limit and at most this far apart, the value counts as beyond the limit for the whole
+/// time between them. If the rule's `for` is longer than this, gaps of that length are allowed. The values within a
+/// longer gap are unknown. Samples are usually much less than a minute apart.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.
@@ -140,8 +141,8 @@ impl TopicState {
         gap_ms
     }
 
-    /// Returns the maximum gap between two samples across which a condition counts as true all the time, for a rule
-    /// whose condition must hold for `run_ms`.
+    /// Returns how far apart two samples may be if a condition that both meet is to count as true for the whole time
+    /// between them. `run_ms` is the time for which the rule requires the condition to hold.
     pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }

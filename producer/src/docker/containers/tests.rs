@@ -218,7 +218,8 @@ fn an_end_that_is_seen_before_its_event_is_judged_when_that_comes() {
 }
 
 /// If Podman restarts a container at once, it does not report a kill for lack of memory, and the
-/// files that would show the kill are gone.
+/// files that would show the kill are gone. The producer then assumes such a kill if the container
+/// was close to its memory limit and the kernel has killed a process on this machine.
 #[test]
 fn one_that_was_nearly_full_when_the_kernel_killed_somebody_was_killed_for_memory() {
     for (bytes, kills, told_of) in [(900, 8, 1), (900, 7, 0), (500, 8, 0)] {

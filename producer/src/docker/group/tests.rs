@@ -79,8 +79,8 @@ fn v2_groups_are_found_wherever_engines_put_them() {
         // Control groups below the container's own belong to the container too, for example those
         // of systemd in it, or Podman's `container`.
         check(read(&v2(&group, &format!("0::/{group}/init.scope\n")), ID, 77), pressure);
-        // If the producer runs in a name space of its own, the path has another root. The control
-        // group is then searched by the container's id.
+        // If the producer runs in a name space of its own, the path is relative to another root.
+        // The producer then searches for a control group whose name contains the container's id.
         let level = group.rsplit('/').next().expect("a level");
         check(read(&v2(&group, &format!("0::/../../{level}\n")), ID, 77), pressure);
     }

@@ -45,7 +45,7 @@ struct Memory {
 
 struct Shared {
     memory: Mutex<Memory>,
-    /// When more records than this number are stored, nothing is answered.
+    /// If more records than this number are stored, the broker answers nothing.
     silent_from: AtomicUsize,
     stopping: AtomicBool,
 }

@@ -6,9 +6,12 @@
 //!
 //! The log can only be read forwards, but the newest records are at its end. So the log is read in pieces, from the end
 //! backwards. Each piece is four times as long as the one before. The search stops when there are enough records, or
-//! the whole time range was read. One request may read only a limited amount of data. If the limit is reached, the
-//! reply contains `"whole": false`. The newest records of the piece that was being read are then missing, so the next
-//! request reads this piece again. The incomplete piece is used only if the newer pieces contained no records.
+//! the whole time range was read.
+//!
+//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece, the newest
+//! records of the piece are missing, and the reply contains `"whole": false`. The reply then contains only the records
+//! of the newer pieces, and the next request reads the incomplete piece again. But if the newer pieces contained no
+//! records, the reply contains those that were read from the incomplete piece.
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};

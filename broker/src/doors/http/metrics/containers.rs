@@ -4,9 +4,9 @@
 //! cAdvisor's, which many older dashboards use. A value for which neither has a name is called `aklight_container_…` in
 //! both cases.
 //!
-//! Containers that were removed, or whose machine a user has hidden (`POST /api/forget`), are left out. So are values
-//! that no sample has confirmed for a minute, or for three intervals of a source that measures less often. A value that
-//! a sample does not contain is left out as well, and never guessed.
+//! Containers that were removed, or whose machine a user has hidden (`POST /api/forget`), are left out. A value is left
+//! out if its newest sample is older than a minute and also older than three measuring intervals of its source. A value
+//! that a sample does not contain is left out as well, and never guessed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ use serde_json::Value;
 use super::exposition::{Exposition, Family, Kind, Labels};
 use crate::config::MetricNames;
 
-/// The age in microseconds, and the number of intervals of its source, after which a value is outdated. The longer of
-/// the two times counts.
+/// A value is outdated when its newest sample is older than this number of microseconds, and also older than this
+/// number of measuring intervals of its source.
 const STALE_US: u64 = 60 * 1_000_000;
 const INTERVALS_MISSED: u64 = 3;
 
