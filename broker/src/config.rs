@@ -123,6 +123,11 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_RETENTION_HOURS", default_value_t = 168, value_name = "HOURS")]
     pub retention_hours: u64,
 
+    /// How long a persistent consumer may be without a connection, such as 12h or 30d. Its positions are then deleted
+    /// after a grace period of up to two days. 0 keeps them for ever
+    #[arg(long, env = "AKLIGHT_CONSUMER_EXPIRY", default_value = "30d", value_name = "TIME")]
+    pub consumer_expiry: String,
+
     /// Maximum length of a line that a client sends, in bytes
     #[arg(long, env = "AKLIGHT_MAX_LINE", default_value_t = LINE_BYTES_MAX, value_name = "BYTES")]
     pub max_line: usize,
@@ -231,6 +236,10 @@ impl BrokerArgs {
         );
         check(self.slow_client_seconds > 0, "--slow-client-seconds must be at least 1");
         check(self.fsync_interval_ms > 0, "--fsync-interval-ms must be at least 1");
+        check(
+            self.expiry().is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
+            "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
+        );
         let listen = address("--listen", &self.listen, &mut wrong);
         let listen_http = match (&self.listen_http, listen) {
             (Some(http), _) => address("--listen-http", http, &mut wrong),
@@ -261,6 +270,11 @@ impl BrokerArgs {
         }
     }
 
+    /// Returns the value of `--consumer-expiry`, or `None` if it is not a time.
+    fn expiry(&self) -> Option<Duration> {
+        humantime::parse_duration(&self.consumer_expiry).ok()
+    }
+
     fn resolved(
         &self,
         listen: SocketAddr,
@@ -279,6 +293,7 @@ impl BrokerArgs {
             partitions: self.partitions,
             log: LogOptions { segment_bytes: self.segment_bytes, fsync, ..LogOptions::default() },
             compresses: self.compression == Compression::Lz4,
+            consumer_expiry: self.expiry().filter(|time| !time.is_zero()),
             disk_bytes: None,
             retention: Retention {
                 bytes: (self.retention_bytes > 0).then_some(self.retention_bytes),

@@ -273,3 +273,31 @@ fn what_is_broken_on_purpose_is_broken_and_comes_back() {
     });
     assert!(nc.ask("PRODUCE|t|k|slowly").starts_with("ACK|"));
 }
+
+#[test]
+fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
+    let mut cluster = Cluster::start(3, &["--consumer-expiry", "2s"]);
+    let register = |nc: &mut support::Nc, id: &str| {
+        wait_until("the consumer is registered", || {
+            Some(nc.ask(&format!("REGISTER_CONSUMER|{id}|1"))).filter(|ok| ok.starts_with("OK|"))
+        })
+    };
+    // These consumers register first, so they would expire before the one that is gone.
+    let _idle = [1, 2, 3].map(|id| {
+        let mut nc = cluster.nc(id);
+        register(&mut nc, &format!("connected{id}"));
+        nc
+    });
+    let registered = Instant::now();
+    let start = register(&mut cluster.nc(1), "gone");
+    wait_for("a record is stored", || cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    let has_deleted =
+        |id| cluster.get(id, "/debug/events").1.contains("consumer 'gone' are deleted");
+    wait_for("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));
+    assert!(registered.elapsed() >= Duration::from_secs(2), "it expired too early");
+    for id in cluster.ids() {
+        assert_eq!(register(&mut cluster.nc(id), &format!("connected{id}")), start);
+    }
+    cluster.kill(1);
+    assert_ne!(register(&mut cluster.nc(2), "gone"), start, "it begins at the end of the log");
+}

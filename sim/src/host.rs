@@ -245,6 +245,7 @@ impl Host {
             log: log_options(self.site.fsync),
             compresses: true,
             retention: Retention { bytes: None, age_us: Some(age_us) },
+            consumer_expiry: None,
             disk_bytes: None,
             inflight_bytes_max: 4 << 20,
         }

@@ -2,6 +2,7 @@
 //! flags are read in `broker/src/config.rs`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use aklight_common::BrokerId;
 use aklight_log::{LogOptions, Retention};
@@ -29,6 +30,8 @@ pub struct StoreConfig {
     pub compresses: bool,
     /// The limits of age and size up to which the records of each partition are kept.
     pub retention: Retention,
+    /// How long a persistent consumer may be without a connection; `None` if its positions are kept for ever.
+    pub consumer_expiry: Option<Duration>,
     /// The size of the disk in bytes; `None` if records may fill the disk.
     pub disk_bytes: Option<u64>,
     /// The memory for records that are on their way to the disk, in bytes.

@@ -37,7 +37,7 @@ use crate::partition::{Partition, PartitionParts, Partitions, RecordMachine};
 use crate::replication::{
     Begin, Group, GroupConfig, GroupId, Machine, PeerTransport, Peers, committed_hint,
 };
-use crate::sessions::{BrokerInfo, MetadataMachine, Sessions};
+use crate::sessions::{BrokerInfo, Expiry, MetadataMachine, Sessions};
 use crate::stamp::Stamp;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
@@ -163,6 +163,7 @@ impl Node {
         let store = foundation.store(sessions.clone(), partitions, addresses.client, stats.clone());
         foundation.let_in(&store);
         tokio::spawn(control::keep(store.clone(), data_dir.clone(), own));
+        tokio::spawn(control::expire_consumers(store.clone()));
         let compressing = foundation.look_after_logs(&store, stats);
         let stop_committing = CancellationToken::new();
         let committing = tokio::spawn(sessions.run(stop_committing.clone()));
@@ -331,7 +332,8 @@ impl Foundation<'_> {
     async fn metadata(&self, log: Log, begin: Begin) -> Result<Arc<Sessions>, NodeError> {
         let machine = Arc::new(MetadataMachine::new(log.clone()));
         let group = self.start(GroupId::Metadata, log, machine.clone(), begin).await?;
-        let sessions = Arc::new(Sessions::new(group, machine, self.stamp.clone()));
+        let expiry = Expiry(self.config.consumer_expiry);
+        let sessions = Arc::new(Sessions::new(group, machine, self.stamp.clone(), expiry));
         self.door.set_sessions(sessions.clone());
         Ok(sessions)
     }

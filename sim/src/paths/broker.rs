@@ -95,6 +95,7 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
         log: LogOptions { tail_cache_bytes, ..unsynced() },
         compresses: false,
         retention: Retention::default(),
+        consumer_expiry: None,
         disk_bytes: None,
         inflight_bytes_max: 256 << 20,
     }

@@ -1,18 +1,18 @@
-//! Deletes the positions of persistent consumers that will not come back, when a user requests it.
-//!
-//! Not supported: deletion by time alone. Consumers would lose their positions when a machine was off for a month, or a
-//! clock was set wrong. Only when there is no room for another consumer, the one that was silent for longest may be
-//! removed (`sessions/mod.rs`).
+//! Deletes the positions of persistent consumers: when a user requests it, or when they have expired
+//! (`sessions/expiry.rs`). The positions of a connected consumer are not deleted.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use tokio::time::sleep;
 
 use super::level::raise;
 use super::quorum::ANSWER_WAIT;
 use crate::cluster::{BrokerStatus, from_json};
 use crate::error::StoreError;
-use crate::replication::{GroupId, Kind};
-use crate::sessions::{LEVEL_FORGET, MetaCommand};
+use crate::replication::{GroupId, Kind, Role};
+use crate::sessions::{LEVEL_FORGET, MetaCommand, Overdue};
 use crate::store::Store;
 
 /// Deletes the positions of a persistent consumer. If it comes back, it begins at the log's end, like a new one.
@@ -32,6 +32,48 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
     }
     store.sessions.write(&MetaCommand::Forget { consumer: id.to_owned() }).await?;
     Ok(format!("the positions of consumer '{id}' are deleted"))
+}
+
+/// Records which consumers are connected, and deletes the positions of expired ones, until the broker stops. Only the
+/// metadata's leader deletes. Every broker measures the grace periods, so that an election does not restart them.
+pub async fn expire_consumers(store: Arc<Store>) {
+    let (sessions, mut overdue) = (&store.sessions, Overdue::default());
+    let expiry = sessions.expiry();
+    let checking = async {
+        loop {
+            sleep(expiry.check_every()).await;
+            sessions.hear_connected().await;
+            let (_, monotonic_us) = store.stamp.own_us();
+            let expired = overdue.expired(sessions.overdue(), monotonic_us, expiry.grace());
+            if matches!(sessions.group().role(), Role::Leads(_))
+                && let Err(error) = forget_expired(&store, expired).await
+            {
+                tracing::debug!(%error, "the positions of expired consumers cannot be deleted yet");
+            }
+        }
+    };
+    store.stopping.run_until_cancelled(checking).await;
+}
+
+async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
+    for (id, heard_us) in expired {
+        // If the cluster cannot write the command yet, the remaining consumers need not be tried.
+        raise(store, LEVEL_FORGET).await?;
+        // The consumer may have come back while others were deleted.
+        if store.sessions.metadata().heard_us(&id) != Some(heard_us) {
+            continue;
+        }
+        match forget_consumer(store, &id).await {
+            Ok(done) => {
+                let text =
+                    format!("{done}: it was not connected for longer than --consumer-expiry");
+                store.events.info("expiry", text);
+            }
+            Err(StoreError::Refused(_) | StoreError::NoConsumer(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether the consumer is connected to another broker that replies.

@@ -4,7 +4,7 @@
 //! - `change`: what users request: add, remove or replace a broker, or move a leader
 //! - `quorum`: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - `keeper`: moves copies and leaders to the brokers that should have them
-//! - `consumers`: deletes the positions of a consumer that will not come back, when a user requests it
+//! - `consumers`: deletes the positions of a consumer when a user requests it, or when the consumer has expired
 //! - `level`: which formats may be written
 //! - `view`: the present state of the cluster, for users
 //! - `ready`: whether this broker can serve clients
@@ -21,6 +21,7 @@ mod ready;
 mod view;
 
 pub use change::{Change, change};
+pub use consumers::expire_consumers;
 pub use keeper::keep;
 pub use level::allow_headers;
 pub use ready::obstacles;

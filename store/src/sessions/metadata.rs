@@ -238,6 +238,14 @@ impl MetadataMachine {
         self.state.read().most_silent()
     }
 
+    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`, each with the
+    /// time of it.
+    pub fn heard_before(&self, time_us: u64) -> Vec<(String, u64)> {
+        let state = self.state.read();
+        let before = state.heard_us.iter().filter(|(_, heard_us)| **heard_us < time_us);
+        before.map(|(consumer, heard_us)| (consumer.clone(), *heard_us)).collect()
+    }
+
     /// Whether a persistent consumer is known.
     pub fn knows(&self, consumer: &str) -> bool {
         self.state.read().consumers.contains_key(consumer)

@@ -7,6 +7,7 @@
 //!
 //! Invariant: the acknowledged offset of a consumer never decreases.
 
+mod expiry;
 mod metadata;
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,6 +24,7 @@ use crate::error::StoreError;
 use crate::replication::{Group, Proposal, ProposeError};
 use crate::stamp::Stamp;
 
+pub use expiry::{Expiry, Overdue};
 pub use metadata::{
     BrokerInfo, FORMAT_LEVEL, LEVEL_FORGET, LEVEL_HEADERS, MetaCommand, MetadataMachine, Standing,
 };
@@ -30,12 +32,6 @@ pub use metadata::{
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
 /// limit, a client that invents ids could fill the memory and the disk.
 pub const CONSUMERS_MAX: usize = 10_000;
-
-/// How long a consumer must be silent before it may be removed to make room for a new consumer.
-const FORGET_AFTER: Duration = Duration::from_hours(30 * 24);
-
-/// How often the metadata records that a connected consumer is still in use, although it acknowledges no records.
-const HEARD_EVERY: Duration = Duration::from_hours(24);
 
 /// The size in bytes at which the metadata's log is purged. The purged entries are not needed, because the checkpoint
 /// holds the current metadata.
@@ -60,7 +56,7 @@ const WRITE_WAIT: Duration = Duration::from_secs(5);
 pub enum SessionError {
     /// There are too many consumers.
     #[error(
-        "this cluster has reached its limit of {CONSUMERS_MAX} persistent consumers, and each of them was connected within the last 30 days: register with persistent 0, or use the id of an existing consumer"
+        "this cluster has reached its limit of {CONSUMERS_MAX} persistent consumers, and none of them has expired: register with persistent 0, use the id of an existing consumer, or delete one with FORGET_CONSUMER"
     )]
     TooMany,
     /// The metadata cannot be written at the moment. The caller may try again.
@@ -137,6 +133,7 @@ pub struct Sessions {
     group: Group,
     machine: Arc<MetadataMachine>,
     stamp: Arc<Stamp>,
+    expiry: Expiry,
     gathered: Mutex<Gathered>,
     /// The persistent consumers that are connected to this broker, and the number of connections of each.
     connected: Mutex<HashMap<Arc<str>, usize>>,
@@ -148,11 +145,17 @@ pub struct Sessions {
 impl Sessions {
     /// Creates an instance for the Raft group of the metadata and its state machine.
     #[must_use]
-    pub fn new(group: Group, machine: Arc<MetadataMachine>, stamp: Arc<Stamp>) -> Self {
+    pub fn new(
+        group: Group,
+        machine: Arc<MetadataMachine>,
+        stamp: Arc<Stamp>,
+        expiry: Expiry,
+    ) -> Self {
         Self {
             group,
             machine,
             stamp,
+            expiry,
             gathered: Mutex::default(),
             connected: Mutex::default(),
             gathered_some: Notify::new(),
@@ -170,7 +173,7 @@ impl Sessions {
         self.group.barrier(WRITE_WAIT).await?;
         let positions = self.positions(&id.into());
         if let Some(positions) = &positions
-            && self.is_silent(self.machine.heard_us(id), HEARD_EVERY)
+            && self.is_silent(self.machine.heard_us(id), self.expiry.heard_every())
             && let Err(error) = self.write(&register(id, positions, None)).await
         {
             tracing::debug!(%error, "cannot record that a consumer is still in use");
@@ -193,16 +196,30 @@ impl Sessions {
 
     /// Records in the metadata that the connected consumers are still in use. Some consumers acknowledge no records for
     /// weeks.
-    async fn hear_connected(&self) {
+    pub async fn hear_connected(&self) {
         let connected: Vec<_> = self.connected.lock().keys().cloned().collect();
         for id in connected {
-            if self.is_silent(self.machine.heard_us(&id), HEARD_EVERY)
+            if self.is_silent(self.machine.heard_us(&id), self.expiry.heard_every())
                 && let Some(positions) = self.machine.positions(&id)
                 && let Err(error) = self.write(&register(&id, &positions, None)).await
             {
                 tracing::debug!(%error, "cannot record that a consumer is still in use");
             }
         }
+    }
+
+    /// Returns how long consumers may be without a connection.
+    #[must_use]
+    pub const fn expiry(&self) -> Expiry {
+        self.expiry
+    }
+
+    /// Returns the consumers that were silent for longer than the expiry time, each with the time of its last
+    /// registration or acknowledgement.
+    #[must_use]
+    pub fn overdue(&self) -> Vec<(String, u64)> {
+        let expiry_us = u64::try_from(self.expiry.after().as_micros()).unwrap_or(u64::MAX);
+        self.machine.heard_before(self.stamp.now_us().saturating_sub(expiry_us))
     }
 
     /// Whether a persistent consumer is registered in the cluster.
@@ -230,8 +247,8 @@ impl Sessions {
         let mut instead_of = None;
         if self.machine.consumers() >= CONSUMERS_MAX {
             let most_silent = self.machine.most_silent();
-            let forgotten =
-                most_silent.filter(|(_, heard_us)| self.is_silent(Some(*heard_us), FORGET_AFTER));
+            let forgotten = most_silent
+                .filter(|(_, heard_us)| self.is_silent(Some(*heard_us), self.expiry.after()));
             instead_of = Some(forgotten.ok_or(SessionError::TooMany)?.0);
         }
         self.write(&register(id, &ends, instead_of)).await?;
@@ -295,7 +312,6 @@ impl Sessions {
             loop {
                 sleep(LOOK_EVERY).await;
                 self.cut_log().await;
-                self.hear_connected().await;
             }
         };
         tokio::join!(

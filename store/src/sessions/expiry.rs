@@ -1,0 +1,99 @@
+//! Decides when a persistent consumer without a connection has expired.
+//!
+//! A consumer is *overdue* when the clock says that it was last connected longer ago than the expiry time. That alone
+//! is no reason to delete its positions: the brokers may have been switched off for a month, or their clock may be
+//! wrong. So a consumer has *expired* only when it stays overdue for a grace period. The grace period is measured with
+//! the monotonic clock while the broker runs, and begins again after a restart.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest grace period. A consumer that connects once a day keeps its positions, whatever the clock says.
+const GRACE_MAX: Duration = Duration::from_hours(48);
+
+/// The longest time between two checks for overdue consumers.
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(10);
+
+/// How long a persistent consumer may be without a connection. `None` if consumers never expire.
+#[derive(Debug, Clone, Copy)]
+pub struct Expiry(pub Option<Duration>);
+
+impl Expiry {
+    /// Returns the time after which a consumer is overdue.
+    pub fn after(self) -> Duration {
+        self.0.unwrap_or(Duration::MAX)
+    }
+
+    /// Returns how long a consumer must stay overdue before it expires.
+    pub fn grace(self) -> Duration {
+        (self.after() / 2).min(GRACE_MAX)
+    }
+
+    /// Returns how often the metadata records that an idle consumer is still connected. The recorded time can be too
+    /// early by this interval plus one check. That is less than the grace period, so no consumer expires too early.
+    pub fn heard_every(self) -> Duration {
+        self.grace() / 2
+    }
+
+    /// Returns how often a broker checks which consumers are connected and which are overdue.
+    pub fn check_every(self) -> Duration {
+        (self.grace() / 4).min(CHECK_EVERY_MAX)
+    }
+}
+
+/// The overdue consumers, and the monotonic time in microseconds at which this broker first found each of them overdue.
+/// The key includes the time of the consumer's last connection, so a new connection ends the grace period.
+#[derive(Debug, Default)]
+pub struct Overdue(BTreeMap<(String, u64), u64>);
+
+impl Overdue {
+    /// Takes the consumers that are overdue now, each with the time of its last connection. Returns those whose grace
+    /// period is over.
+    pub fn expired(
+        &mut self,
+        overdue: Vec<(String, u64)>,
+        monotonic_us: u64,
+        grace: Duration,
+    ) -> Vec<(String, u64)> {
+        let before = std::mem::take(&mut self.0);
+        let mut expired = Vec::new();
+        for consumer in overdue {
+            let since_us = before.get(&consumer).copied().unwrap_or(monotonic_us);
+            if Duration::from_micros(monotonic_us.saturating_sub(since_us)) >= grace {
+                expired.push(consumer.clone());
+            }
+            self.0.insert(consumer, since_us);
+        }
+        expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_US: u64 = 3_600_000_000;
+
+    /// Checks a consumer at each of these hours. It is overdue where the time of its last connection is given. Returns
+    /// the first hour at which it has expired.
+    fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
+        let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
+        let mut overdue = Overdue::default();
+        let expired = checks.iter().find(|(hour, heard_us)| {
+            let consumers = heard_us.iter().map(|heard_us| ("c".to_owned(), *heard_us)).collect();
+            !overdue.expired(consumers, hour * HOUR_US, grace).is_empty()
+        });
+        expired.map(|(hour, _)| *hour)
+    }
+
+    #[test]
+    fn a_broker_that_was_off_for_long_gives_consumers_two_days() {
+        assert_eq!(expires_at(&[(100, Some(1)), (147, Some(1)), (148, Some(1))]), Some(148));
+    }
+
+    #[test]
+    fn a_corrected_clock_or_a_new_connection_ends_the_grace_period() {
+        assert_eq!(expires_at(&[(0, Some(1)), (1, None), (48, Some(1)), (96, Some(1))]), Some(96));
+        assert_eq!(expires_at(&[(0, Some(1)), (48, Some(2)), (96, Some(2))]), Some(96));
+    }
+}
