@@ -122,34 +122,24 @@ impl Log {
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
     /// `done` is not called.
     pub fn append(&self, batches: Vec<NewBatch>, done: Done) -> Result<(), LogError> {
-        self.append_in_order(batches, false, done)
+        self.append_in_order(batches, done, Some)
     }
 
-    /// Like [`Self::append`], but may block for a sync. If syncs of this log have been fast, a short append is written
-    /// and synced in the calling thread. `append` writes in the calling thread only if no sync is needed.
+    /// Like [`Self::append`], but may wait for the disk. If the disk has been fast, a short append is written in the
+    /// calling thread, and synced there if the options require it.
     ///
     /// # Errors
     /// As [`Self::append`].
     pub fn append_here(&self, batches: Vec<NewBatch>, done: Done) -> Result<(), LogError> {
-        self.append_in_order(batches, true, done)
+        self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }
 
+    /// Appends batches. `shortcut` may do the operation itself, and returns the operation that must still be queued.
     fn append_in_order(
         &self,
         batches: Vec<NewBatch>,
-        may_sync: bool,
         done: Done,
-    ) -> Result<(), LogError> {
-        self.plan_and_hand_over(batches, may_sync, done)?;
-        self.inner.runner.attend();
-        Ok(())
-    }
-
-    fn plan_and_hand_over(
-        &self,
-        batches: Vec<NewBatch>,
-        may_sync: bool,
-        done: Done,
+        shortcut: impl FnOnce(Op) -> Option<Op>,
     ) -> Result<(), LogError> {
         let closed = self.inner.submit.lock();
         if *closed {
@@ -166,10 +156,12 @@ impl Log {
         };
         let bytes = writes.iter().map(|write| write.batch.header.stored_len()).sum();
         shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        match self.inner.runner.do_at_once(Op::Append { writes, may_sync, done }) {
-            Some(left) => self.inner.queue.send(left).map_err(|_| LogError::Closed),
-            None => Ok(()),
+        if let Some(op) = shortcut(Op::Append { writes, done }) {
+            self.inner.queue.send(op).map_err(|_| LogError::Closed)?;
         }
+        drop(closed);
+        self.inner.runner.attend();
+        Ok(())
     }
 
     /// Saves Raft's vote, at most [`VOTE_BYTES_MAX`] bytes. `done` is called when the vote is durable. Earlier

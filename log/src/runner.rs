@@ -10,10 +10,9 @@
 //!      └─ quick operation, at once ───▲
 //! ```
 //!
-//! If the writer thread is idle, the caller itself does an operation that needs no sync, or only a quick one. This is
-//! faster, because waking the thread and being woken by it takes many times as long as a short write. Operations are
-//! taken from the queue only while the seat (the lock around the writer) is held. So if the seat is free and the queue
-//! is empty, all earlier operations are done.
+//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::shortcut`). Operations are taken
+//! from the queue only while the seat (the lock around the writer) is held. So if the seat is free and the queue is
+//! empty, all earlier operations are done.
 //!
 //! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::syncer`). A driven log has
 //! no such thread: it syncs in its turns.
@@ -298,44 +297,5 @@ impl Drop for Driver {
 impl fmt::Debug for Driver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Driver").field("waiting", &self.seat.waiting()).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use aklight_common::clock::{Clock as _, SystemClock};
-    use aklight_common::record::Body;
-    use aklight_common::{RaftIndex, Term};
-
-    use super::*;
-    use crate::writer::CALLER_AT_DISK;
-    use crate::{BatchKind, Log, MemoryDisk, NewBatch};
-
-    /// Returns whether the next entry was written and answered in this thread.
-    fn is_written_here(log: &Log) -> bool {
-        let index = log.bounds().last.map_or(RaftIndex(0), |(_, index)| index.next());
-        let kind = BatchKind::Command;
-        let batch = NewBatch { index, term: Term(1), kind, body: Body::other("x") };
-        let (sender, answer) = bounded(1);
-        let done = move |_| sender.send(std::thread::current().id()).expect("the test waits");
-        log.append_here(vec![batch], Box::new(done)).expect("appended");
-        answer.recv().expect("answered") == std::thread::current().id()
-    }
-
-    #[test]
-    fn only_one_caller_at_a_time_may_have_to_wait_for_a_disk() {
-        let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
-        let clock = SystemClock::shared();
-        let opened = Log::open(MemoryDisk::new().shared(), Path::new("/log"), options, clock);
-        let (log, _) = opened.expect("it opens");
-        let started = SystemClock::new();
-        while !is_written_here(&log) {
-            assert!(started.monotonic_us() < 20_000_000, "no caller writes its own entry");
-        }
-        let caller_of_another_log = CALLER_AT_DISK.lock();
-        assert!((0..100).all(|_| !is_written_here(&log)));
-        drop(caller_of_another_log);
     }
 }

@@ -24,6 +24,7 @@
 mod cut;
 mod op;
 mod put;
+mod shortcut;
 mod sync;
 mod syncer;
 
@@ -32,7 +33,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use parking_lot::Mutex;
 
 use crate::disk::write_all_at;
 use crate::format::{HEADER_BYTES, encode_header};
@@ -51,21 +51,6 @@ pub(crate) use syncer::{Syncer, Told};
 /// large enough to keep a disk busy between two syncs, and small enough that the first caller of the wave does not wait
 /// for much more than its own write.
 const WAVE_BYTES_MAX: u64 = 8 << 20;
-
-/// The maximum number of bytes that are written in the caller's thread, and the maximum that are synced there. Larger
-/// writes are left to the writer thread, so that the caller can continue while the disk is busy.
-const WRITE_HERE_BYTES_MAX: u64 = 1 << 20;
-const SYNC_HERE_BYTES_MAX: u64 = 16 << 10;
-
-/// How long a write in the caller's thread may take before the disk counts as too slow, and how long callers then leave
-/// all writes to the writer thread. A write into the page cache normally takes some ten microseconds.
-const SLOW_US: u64 = 2_000;
-const SLOW_PAUSE_US: u64 = 1_000_000;
-
-/// Locked while a caller writes to a disk in its own thread, so that only one caller in the process does this at a
-/// time. If the disk hangs, only that thread hangs with it. Other callers leave their writes to the writer threads, and
-/// an async runtime keeps its other threads.
-pub(crate) static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
 
 /// The state of a log's writer, which does the queued operations.
 pub(crate) struct Writer {
@@ -160,51 +145,10 @@ impl Writer {
         }
     }
 
-    /// Does an operation at once if it needs no waiting and no earlier operation is queued. Returns what must still be
-    /// queued: the operation itself, or an `Op::Wake`, so that the writer thread syncs the written data in time.
-    pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
-        let now = self.shared.clock.monotonic_us();
-        let waits = now < self.slow_until_us || self.is_sync_late();
-        if !self.queue.is_empty() || waits || !self.is_quick(&op) {
-            return Some(op);
-        }
-        let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
-        let _on_panic = OnPanic(self.shared.clone());
-        let was_dirty = self.is_dirty;
-        // The hint file, which says how far the log was acknowledged and committed, is written only now, and not right
-        // after the last append. By now the caller has often noted that this append is committed. One write of the hint
-        // then stores both.
-        if self.hint_is_old || matches!(op, Op::Wake) {
-            self.note();
-        }
-        self.take(op);
-        self.flush();
-        let took = self.shared.clock.monotonic_us().saturating_sub(now);
-        if took > SLOW_US {
-            self.slow_until_us = now + SLOW_PAUSE_US;
-        }
-        let begins_to_wait = self.is_dirty && !was_dirty && self.sync_due().is_some();
-        begins_to_wait.then_some(Op::Wake)
-    }
-
-    /// Returns whether an operation is only a write into the page cache, or a quick sync that the caller allows.
-    fn is_quick(&self, op: &Op) -> bool {
-        let Op::Append { writes, may_sync, .. } = op else { return matches!(op, Op::Wake) };
-        let bytes_max = if self.shared.options.fsync != Fsync::Always {
-            WRITE_HERE_BYTES_MAX
-        } else if *may_sync && self.is_sync_quick() {
-            SYNC_HERE_BYTES_MAX
-        } else {
-            0
-        };
-        op.bytes() <= bytes_max
-            && writes.iter().all(|write| Arc::ptr_eq(&write.segment, &self.open))
-    }
-
     /// Handles an operation. Returns `true` if it closes the log.
     fn take(&mut self, op: Op) -> bool {
         match op {
-            Op::Append { writes, done, .. } => {
+            Op::Append { writes, done } => {
                 self.writes.extend(writes);
                 self.waiting.push(done);
             }

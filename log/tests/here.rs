@@ -167,7 +167,7 @@ fn what_needs_no_sync_is_written_and_answered_by_who_appends() {
     let mut next = settle(&log, &answers);
     until("the next one too", || {
         disk.take_trace();
-        log.append(record(next), answers.done(next)).expect("taken");
+        log.append_here(record(next), answers.done(next)).expect("taken");
         let is_written = disk.take_trace().iter().any(|op| op.to_string().contains(SEGMENT));
         next += 1;
         answers.is_from_here(next - 1) && is_written
@@ -187,7 +187,7 @@ fn what_comes_while_the_thread_is_at_work_waits_behind_it_and_order_is_kept() {
     log.save_vote(vec![1], answers.done(0));
     disk.wait_for_held_sync();
     for index in first..first + 3 {
-        log.append(record(index), answers.done(index)).expect("taken");
+        log.append_here(record(index), answers.done(index)).expect("taken");
     }
     assert!(answers.received.is_empty(), "the appends wait until the vote is saved");
     disk.release_syncs();
@@ -197,10 +197,36 @@ fn what_comes_while_the_thread_is_at_work_waits_behind_it_and_order_is_kept() {
     // The writer thread gives the last answer before it has finished its work.
     let mut next = first + 3;
     until("the thread is done, and writes are made here again", || {
-        log.append(record(next), answers.done(next)).expect("taken");
+        log.append_here(record(next), answers.done(next)).expect("taken");
         next += 1;
         answers.is_from_here(next - 1)
     });
+}
+
+#[test]
+fn both_ways_to_append_write_the_same_segments() {
+    for fsync in [Fsync::Always, Fsync::Never] {
+        let (clock, answers) = (ManualClock::at(1_000_000), Answers::new());
+        let disks = [MemoryDisk::new(), MemoryDisk::new()];
+        let [plain, short] = disks.each_ref().map(|disk| {
+            let options = LogOptions { fsync, ..small() };
+            Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens").0
+        });
+        let (mut next, mut shortcuts) = (0, 0);
+        until("a hundred appends have taken the shortcut", || {
+            clock.advance_us(PAUSE_US);
+            plain.append(record(next), answers.done(next)).expect("taken");
+            assert!(!answers.is_from_here(next), "a plain append is left to the writer thread");
+            short.append_here(record(next), answers.done(next)).expect("taken");
+            shortcuts += u32::from(answers.is_from_here(next));
+            next += 1;
+            shortcuts == 100
+        });
+        let [plain, short] = disks.each_ref().map(|disk| {
+            segment_paths(disk).iter().map(|path| disk.contents(path)).collect::<Vec<_>>()
+        });
+        assert!(plain.len() > 1 && plain == short, "{fsync:?}");
+    }
 }
 
 fn syncing_later() -> LogOptions {
@@ -215,7 +241,7 @@ fn what_was_written_here_is_synced_by_the_thread_in_its_time() {
     let answers = Answers::new();
     for index in 0..3 {
         disk.take_trace();
-        log.append(record(index), answers.done(index)).expect("taken");
+        log.append_here(record(index), answers.done(index)).expect("taken");
         let mut seen = disk.take_trace();
         let _ = answers.is_from_here(index);
         clock.advance_us(5_000);
@@ -292,7 +318,7 @@ fn a_disk_that_hangs_is_waited_for() {
     append(&log, record(1)).expect("written while the disk is busy");
     clock.advance_us(200_000);
     let (sender, answer) = crossbeam_channel::bounded(1);
-    log.append(record(2), Box::new(move |result| sender.send(result).expect("waits")))
+    log.append_here(record(2), Box::new(move |result| sender.send(result).expect("waits")))
         .expect("taken");
     let written = || disk.contents(&dir().join(SEGMENT)).expect("there").len();
     let before = written();
@@ -397,7 +423,7 @@ fn the_hint_says_what_was_written_here_once_it_is_committed() {
     let answers = Answers::new();
     let mut next = settle(&log, &answers);
     until("one write notes both positions", || {
-        log.append(record(next), answers.done(next)).expect("taken");
+        log.append_here(record(next), answers.done(next)).expect("taken");
         let is_from_here = answers.is_from_here(next);
         next += 1;
         disk.take_trace();

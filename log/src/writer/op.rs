@@ -24,8 +24,6 @@ pub(crate) type Finished = (Done, io::Result<()>);
 pub(crate) enum Op {
     Append {
         writes: Vec<Planned>,
-        /// Whether the caller's thread may be used for a sync.
-        may_sync: bool,
         done: Done,
     },
     Vote {

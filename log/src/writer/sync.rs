@@ -21,18 +21,9 @@ use crate::options::Fsync;
 use crate::recovery::write_again;
 use crate::state::Health;
 
-/// The next sync is made in the caller's thread only if earlier syncs took no longer than this on average. That saves
-/// the caller from waking the writer thread and being woken by it, which takes some 50 to 100 µs on a small broker.
-const QUICK_SYNC_US: u64 = 500;
-
 /// How long the writer continues to write while a background sync is running. After that it waits for the sync, so that
 /// the log does not accept data that a hanging disk will not store.
 const PATIENCE_US: u64 = 2_000_000;
-
-/// An append that comes within this time after a sync is not synced in the caller's thread. Its caller has probably
-/// waited for that sync. Other callers may have waited too, and will append at the same moment. So the append is left
-/// to the writer thread, which makes one sync for all of them.
-const BACK_TO_BACK_US: u64 = 30;
 
 /// A sync that is running.
 pub(crate) struct Syncing {
@@ -66,11 +57,6 @@ impl Writer {
     pub(super) fn is_sync_late(&self) -> bool {
         let since_us = || self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
         self.syncing.is_some() && since_us() >= PATIENCE_US
-    }
-
-    pub(super) fn is_sync_quick(&self) -> bool {
-        let since_us = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
-        since_us >= BACK_TO_BACK_US && self.sync_takes_us.is_some_and(|us| us <= QUICK_SYNC_US)
     }
 
     /// Makes everything that is written durable.

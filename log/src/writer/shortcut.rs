@@ -1,0 +1,125 @@
+//! A shortcut for speed: the caller runs the writer in its own thread, and the writer thread is not woken.
+//!
+//! There are two ways to append. [`Log::append`](crate::Log::append) always queues the batches for the writer thread.
+//! [`Log::append_here`](crate::Log::append_here) takes this shortcut if the writer is idle, the write is short and the
+//! disk has been fast. Otherwise it queues them too. Saving the committed position also takes the shortcut.
+//!
+//! The shortcut saves two switches between threads, which take some 50 to 100 µs on a machine with two cores. A test in
+//! `tests/here.rs` checks that both ways write the same segments.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{OnPanic, Op, Writer};
+use crate::options::Fsync;
+
+/// The maximum number of bytes that are written in the caller's thread, and the maximum that are synced there. Larger
+/// writes are left to the writer thread, so that the caller can continue while the disk is busy.
+const WRITE_HERE_BYTES_MAX: u64 = 1 << 20;
+const SYNC_HERE_BYTES_MAX: u64 = 16 << 10;
+
+/// How long a write in the caller's thread may take before the disk counts as too slow, and how long callers then leave
+/// all writes to the writer thread. A write into the page cache normally takes some ten microseconds.
+const SLOW_US: u64 = 2_000;
+const SLOW_PAUSE_US: u64 = 1_000_000;
+
+/// Locked while a caller writes to a disk in its own thread, so that only one caller in the process does this at a
+/// time. If the disk hangs, only that thread hangs with it. Other callers leave their writes to the writer threads, and
+/// an async runtime keeps its other threads.
+static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
+
+/// The next sync is made in the caller's thread only if earlier syncs took no longer than this on average.
+const QUICK_SYNC_US: u64 = 500;
+
+/// An append that comes within this time after a sync is not synced in the caller's thread. Its caller has probably
+/// waited for that sync. Other callers may have waited too, and will append at the same moment. So the append is left
+/// to the writer thread, which makes one sync for all of them.
+const BACK_TO_BACK_US: u64 = 30;
+
+impl Writer {
+    /// Does an operation at once if it needs no waiting and no earlier operation is queued. Returns what must still be
+    /// queued: the operation itself, or an `Op::Wake`, so that the writer thread syncs the written data in time.
+    pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
+        let now = self.shared.clock.monotonic_us();
+        let waits = now < self.slow_until_us || self.is_sync_late();
+        if !self.queue.is_empty() || waits || !self.is_quick(&op) {
+            return Some(op);
+        }
+        let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
+        let _on_panic = OnPanic(self.shared.clone());
+        let was_dirty = self.is_dirty;
+        // The hint file, which says how far the log was acknowledged and committed, is written only now, and not right
+        // after the last append. By now the caller has often noted that this append is committed. One write of the hint
+        // then stores both.
+        if self.hint_is_old || matches!(op, Op::Wake) {
+            self.note();
+        }
+        self.take(op);
+        self.flush();
+        let took = self.shared.clock.monotonic_us().saturating_sub(now);
+        if took > SLOW_US {
+            self.slow_until_us = now + SLOW_PAUSE_US;
+        }
+        let begins_to_wait = self.is_dirty && !was_dirty && self.sync_due().is_some();
+        begins_to_wait.then_some(Op::Wake)
+    }
+
+    /// Returns whether an operation is only a write into the page cache, or a short write with a quick sync.
+    fn is_quick(&self, op: &Op) -> bool {
+        let Op::Append { writes, .. } = op else { return matches!(op, Op::Wake) };
+        let bytes_max = if self.shared.options.fsync != Fsync::Always {
+            WRITE_HERE_BYTES_MAX
+        } else if self.is_sync_quick() {
+            SYNC_HERE_BYTES_MAX
+        } else {
+            0
+        };
+        op.bytes() <= bytes_max
+            && writes.iter().all(|write| Arc::ptr_eq(&write.segment, &self.open))
+    }
+
+    fn is_sync_quick(&self) -> bool {
+        let since_us = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
+        since_us >= BACK_TO_BACK_US && self.sync_takes_us.is_some_and(|us| us <= QUICK_SYNC_US)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use aklight_common::clock::{Clock as _, SystemClock};
+    use aklight_common::record::Body;
+    use aklight_common::{RaftIndex, Term};
+    use crossbeam_channel::bounded;
+
+    use super::*;
+    use crate::{BatchKind, Log, LogOptions, MemoryDisk, NewBatch};
+
+    /// Returns whether the next entry was written and answered in this thread.
+    fn is_written_here(log: &Log) -> bool {
+        let index = log.bounds().last.map_or(RaftIndex(0), |(_, index)| index.next());
+        let kind = BatchKind::Command;
+        let batch = NewBatch { index, term: Term(1), kind, body: Body::other("x") };
+        let (sender, answer) = bounded(1);
+        let done = move |_| sender.send(std::thread::current().id()).expect("the test waits");
+        log.append_here(vec![batch], Box::new(done)).expect("appended");
+        answer.recv().expect("answered") == std::thread::current().id()
+    }
+
+    #[test]
+    fn only_one_caller_at_a_time_may_have_to_wait_for_a_disk() {
+        let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
+        let clock = SystemClock::shared();
+        let opened = Log::open(MemoryDisk::new().shared(), Path::new("/log"), options, clock);
+        let (log, _) = opened.expect("it opens");
+        let started = SystemClock::new();
+        while !is_written_here(&log) {
+            assert!(started.monotonic_us() < 20_000_000, "no caller writes its own entry");
+        }
+        let caller_of_another_log = CALLER_AT_DISK.lock();
+        assert!((0..100).all(|_| !is_written_here(&log)));
+        drop(caller_of_another_log);
+    }
+}
