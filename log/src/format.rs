@@ -77,19 +77,6 @@ impl BatchKind {
     }
 }
 
-/// A batch to be appended. The log assigns its offset.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewBatch {
-    /// The Raft index. It must follow the log's last index.
-    pub index: RaftIndex,
-    /// The Raft term. It must not be below the log's last term.
-    pub term: Term,
-    /// The kind of the body.
-    pub kind: BatchKind,
-    /// The body, at most [`BODY_BYTES_MAX`] bytes. It has records only if the kind is [`BatchKind::Records`].
-    pub body: Body,
-}
-
 /// The contents of a stored batch's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -125,7 +112,7 @@ impl BatchHeader {
     }
 }
 
-/// A batch that was read from the log.
+/// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     /// The batch's header.
@@ -135,6 +122,26 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Creates a batch to be appended. Its offset is 0; the log assigns the real one.
+    ///
+    /// The index must follow the log's last index, and the term must not be below the log's last term. The body has at
+    /// most [`BODY_BYTES_MAX`] bytes, and has records only if the kind is [`BatchKind::Records`].
+    #[must_use]
+    pub fn new(index: RaftIndex, term: Term, kind: BatchKind, body: Body) -> Self {
+        let header = BatchHeader {
+            index,
+            term,
+            kind,
+            base_offset: Offset(0),
+            records: body.records,
+            first_time_us: body.first_time_us,
+            last_time_us: body.last_time_us,
+            // The log refuses a body whose length does not fit.
+            body_len: u32::try_from(body.bytes.len()).unwrap_or(u32::MAX),
+        };
+        Self { header, body: body.bytes }
+    }
+
     /// Returns the records in order. There are none unless the kind is [`BatchKind::Records`].
     #[must_use]
     pub fn records(&self) -> Records<'_> {

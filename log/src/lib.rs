@@ -65,7 +65,7 @@ mod writer;
 pub use compress::Compressed;
 pub use disk::{Disk, DiskFile, MemoryDisk, RealDisk, disk_bytes};
 pub use errors::{LogError, NoRoom, OpenError, ReadError};
-pub use format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, HEADER_BYTES, NewBatch};
+pub use format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, HEADER_BYTES};
 pub use log::{COMMITTED_BYTES_MAX, Log, VOTE_BYTES_MAX};
 pub use mend::{MendError, MendReport, mend};
 pub use options::{Fsync, LogOptions, Retention};

@@ -29,7 +29,7 @@ use crate::assemble::assemble;
 use crate::checkpoint;
 use crate::disk::Disk;
 use crate::errors::{LogError, NoRoom, OpenError, ReadError};
-use crate::format::{Batch, NewBatch};
+use crate::format::Batch;
 use crate::options::{Fsync, LogOptions, Retention};
 use crate::part::StoredPart;
 use crate::recovery::recover;
@@ -121,7 +121,7 @@ impl Log {
     /// # Errors
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
     /// `done` is not called.
-    pub fn append(&self, batches: Vec<NewBatch>, done: Done) -> Result<(), LogError> {
+    pub fn append(&self, batches: Vec<Batch>, done: Done) -> Result<(), LogError> {
         self.append_in_order(batches, done, Some)
     }
 
@@ -130,14 +130,14 @@ impl Log {
     ///
     /// # Errors
     /// As [`Self::append`].
-    pub fn append_here(&self, batches: Vec<NewBatch>, done: Done) -> Result<(), LogError> {
+    pub fn append_here(&self, batches: Vec<Batch>, done: Done) -> Result<(), LogError> {
         self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }
 
     /// Appends batches. `shortcut` may do the operation itself, and returns the operation that must still be queued.
     fn append_in_order(
         &self,
-        batches: Vec<NewBatch>,
+        batches: Vec<Batch>,
         done: Done,
         shortcut: impl FnOnce(Op) -> Option<Op>,
     ) -> Result<(), LogError> {

@@ -27,7 +27,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::disk::Disk;
 use crate::errors::{LogError, NoRoom};
-use crate::format::{Batch, BatchHeader, BatchKind, HEADER_BYTES, NewBatch};
+use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::index_cache::IndexCache;
 use crate::marks::Point;
 use crate::options::LogOptions;
@@ -223,25 +223,25 @@ impl LogState {
     }
 
     /// Checks that the batches are valid and continue the log.
-    pub(crate) fn check(&self, batches: &[NewBatch]) -> Result<(), LogError> {
+    pub(crate) fn check(&self, batches: &[Batch]) -> Result<(), LogError> {
         let mut last = self.last;
-        for batch in batches {
-            let got = batch.index;
+        for Batch { header, body } in batches {
+            let got = header.index;
             if let Some((term, index)) = last {
                 if got != index.next() {
                     return Err(LogError::IndexGap { expected: index.next(), got });
                 }
-                if batch.term < term {
-                    return Err(LogError::TermFalls { last: term, got: batch.term });
+                if header.term < term {
+                    return Err(LogError::TermFalls { last: term, got: header.term });
                 }
             }
-            if batch.kind != BatchKind::Records && batch.body.records > 0 {
+            if header.kind != BatchKind::Records && header.records > 0 {
                 return Err(LogError::NoRecordsInKind(got));
             }
-            if batch.body.bytes.len() > crate::format::BODY_BYTES_MAX {
-                return Err(LogError::TooLarge { index: got, bytes: batch.body.bytes.len() });
+            if body.len() > crate::format::BODY_BYTES_MAX {
+                return Err(LogError::TooLarge { index: got, bytes: body.len() });
             }
-            last = Some((batch.term, got));
+            last = Some((header.term, got));
         }
         Ok(())
     }
@@ -249,26 +249,15 @@ impl LogState {
     /// Assigns offsets and positions to checked batches, and makes the batches readable.
     pub(crate) fn plan(
         &mut self,
-        batches: Vec<NewBatch>,
+        batches: Vec<Batch>,
         dir: &Path,
         segment_bytes: u64,
     ) -> Vec<Planned> {
         let mut planned = Vec::with_capacity(batches.len());
-        for NewBatch { index, term, kind, body } in batches {
-            let batch = Batch {
-                header: BatchHeader {
-                    index,
-                    term,
-                    kind,
-                    base_offset: self.end_offset,
-                    records: body.records,
-                    first_time_us: body.first_time_us,
-                    last_time_us: body.last_time_us,
-                    // Checked before: the length is at most `BODY_BYTES_MAX`.
-                    body_len: body.bytes.len() as u32,
-                },
-                body: body.bytes,
-            };
+        for mut batch in batches {
+            batch.header.base_offset = self.end_offset;
+            // The caller may have replaced the body. `check` has seen that its length fits.
+            batch.header.body_len = batch.body.len() as u32;
             let segment = self.segment_for(&batch, dir, segment_bytes);
             let position = self.planned_bytes;
             self.planned_bytes += batch.header.stored_len();

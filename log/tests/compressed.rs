@@ -9,7 +9,7 @@ use aklight_common::clock::ManualClock;
 use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex};
 use aklight_log::disk::DiskOp;
-use aklight_log::{Batch, Log, LogOptions, MemoryDisk, NewBatch, Retention, mend, verify};
+use aklight_log::{Batch, Log, LogOptions, MemoryDisk, Retention, mend, verify};
 use support::*;
 
 /// Returns options with which the test data fills three segments of several blocks each, and a part
@@ -19,7 +19,7 @@ fn several_blocks() -> LogOptions {
 }
 
 /// Returns records as a producer sends them: similar to each other, but all different.
-fn samples(count: u64) -> Vec<NewBatch> {
+fn samples(count: u64) -> Vec<Batch> {
     let batch = |n: u64| {
         let topic = format!("metrics/docker/web{}/cpu", n % 7);
         records_on(&topic, n, 1 + n / 500, 4, 30 + (n % 11) as usize)
@@ -102,9 +102,8 @@ fn what_saves_too_little_stays_as_it_is_and_is_not_tried_again() {
         (0..len).map(|_| next()).collect()
     };
     for index in 0..100 {
-        let mut batch = blank(index, 1);
-        batch.kind = aklight_log::BatchKind::Command;
-        batch.body = Body::other(noise(2000));
+        let (kind, body) = (aklight_log::BatchKind::Command, Body::other(noise(2000)));
+        let batch = Batch::new(RaftIndex(index), aklight_common::Term(1), kind, body);
         append(&log, vec![batch]).expect("appended");
     }
     let before = disk.files();

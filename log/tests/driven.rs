@@ -11,7 +11,7 @@ use std::time::Duration;
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Done, Driver, Fsync, Log, LogError, LogOptions, MemoryDisk, NewBatch, OpenError, OpenReport,
+    Batch, Done, Driver, Fsync, Log, LogError, LogOptions, MemoryDisk, OpenError, OpenReport,
 };
 use support::*;
 
@@ -58,8 +58,8 @@ impl Driven {
         Self::on(&MemoryDisk::new(), small()).0
     }
 
-    fn append(&self, batches: Vec<NewBatch>) {
-        let last = batches.last().expect("some").index.0;
+    fn append(&self, batches: Vec<Batch>) {
+        let last = batches.last().expect("some").header.index.0;
         self.log.append(batches, self.answers.done(last)).expect("taken");
     }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Fsync, Health, Log, LogError, LogOptions, MemoryDisk, NewBatch, OpenError};
+use aklight_log::{Batch, Fsync, Health, Log, LogError, LogOptions, MemoryDisk, OpenError};
 use support::*;
 
 const FIRST: &str = "00000000000000000000.log";
@@ -17,7 +17,7 @@ const FIRST: &str = "00000000000000000000.log";
 const FIRST_BEHIND_5: &str = "00000000000000000000-00000000000000000006.log";
 
 /// Returns batches of 2 records, and one blank entry. There are about six in a segment.
-fn batches(count: u64) -> Vec<NewBatch> {
+fn batches(count: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, 1) } else { records(n, 1, 2, 20) }).collect()
 }
 
@@ -27,7 +27,7 @@ fn small_segments() -> LogOptions {
 
 /// Returns a disk with a log of twenty batches, and the batches. Each was acknowledged on its own,
 /// and the log was closed properly.
-fn filled() -> (MemoryDisk, Vec<NewBatch>) {
+fn filled() -> (MemoryDisk, Vec<Batch>) {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small_segments());
     let batches = batches(20);
@@ -153,13 +153,13 @@ fn a_full_disk_refuses_and_goes_on_when_there_is_room_again() {
 
 /// Returns the index in `batches` of the batch that a byte of a segment belongs to, or `None` if
 /// the byte is in preallocated space.
-fn hit(disk: &MemoryDisk, segment: usize, byte: usize, batches: &[NewBatch]) -> Option<usize> {
+fn hit(disk: &MemoryDisk, segment: usize, byte: usize, batches: &[Batch]) -> Option<usize> {
     let mut place = 0;
     for (number, path) in segment_paths(disk).iter().enumerate() {
         let content = disk.contents(path).expect("there");
         let mut at = 0;
         while at < content.len() && content[at] != 0 {
-            let end = at + aklight_log::HEADER_BYTES + batches[place].body.bytes.len();
+            let end = at + aklight_log::HEADER_BYTES + batches[place].body.len();
             if number == segment && (at..end).contains(&byte) {
                 return Some(place);
             }
@@ -169,14 +169,14 @@ fn hit(disk: &MemoryDisk, segment: usize, byte: usize, batches: &[NewBatch]) -> 
     None
 }
 
-fn offsets_of(batches: &[NewBatch], place: usize) -> (Offset, Offset) {
-    let records = |upto: usize| batches[..upto].iter().map(|b| u64::from(b.body.records)).sum();
+fn offsets_of(batches: &[Batch], place: usize) -> (Offset, Offset) {
+    let records = |upto: usize| batches[..upto].iter().map(|b| u64::from(b.header.records)).sum();
     (Offset(records(place)), Offset(records(place + 1)))
 }
 
 /// Opens the damaged log. Checks that all batches but `lost` can be read, and that no offset is
 /// used again.
-fn check_all_but(disk: &MemoryDisk, batches: &[NewBatch], lost: Option<usize>, what: &str) {
+fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, what: &str) {
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
         let (read, damages) = read_all(&log);
@@ -192,7 +192,7 @@ fn check_all_but(disk: &MemoryDisk, batches: &[NewBatch], lost: Option<usize>, w
         let bounds = log.bounds();
         let end = offsets_of(batches, batches.len() - 1).1;
         assert_eq!(bounds.end_offset, end, "{what}: no offset is given out twice");
-        assert_eq!(bounds.last.map(|last| last.1), Some(batches[batches.len() - 1].index));
+        assert_eq!(bounds.last.map(|last| last.1), Some(batches[batches.len() - 1].header.index));
         if let Some(place) = lost {
             let (from, resume) = offsets_of(batches, place);
             if from < resume {
@@ -406,8 +406,8 @@ fn a_batch_in_the_wrong_place_is_damage_although_its_checksum_is_right() {
     let path = &segment_paths(&disk)[0];
     // Batches 1 to 3 have the same length. Batch 1 is written over batch 2.
     let content = disk.contents(path).expect("there");
-    let len = aklight_log::HEADER_BYTES + batches[1].body.bytes.len();
-    let (from, to) = (64 + batches[0].body.bytes.len(), 64 + batches[0].body.bytes.len() + len);
+    let len = aklight_log::HEADER_BYTES + batches[1].body.len();
+    let (from, to) = (64 + batches[0].body.len(), 64 + batches[0].body.len() + len);
     let file = disk.shared().open(path).expect("there");
     let copied = [io::IoSlice::new(&content[from..to])];
     assert_eq!(file.write_at(&copied, to as u64).expect("written"), len);
@@ -590,7 +590,7 @@ fn a_damaged_tail_before_the_purge_does_not_say_where_the_log_ends() {
     assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(30), Offset(30)));
 }
 
-fn append_if_taken(log: &Log, batches: &[NewBatch]) -> bool {
+fn append_if_taken(log: &Log, batches: &[Batch]) -> bool {
     log.health() == Health::Writable && append(log, batches.to_vec()).is_ok()
 }
 

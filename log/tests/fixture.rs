@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{BatchKind, LogOptions, NewBatch};
+use aklight_log::{Batch, BatchKind, LogOptions};
 use support::*;
 
 const ENTRIES: u64 = 60;
@@ -21,24 +21,20 @@ fn folder() -> PathBuf {
 }
 
 /// Returns the batch that was appended as entry `index`.
-fn entry(index: u64) -> NewBatch {
+fn entry(index: u64) -> Batch {
     let term = 1 + index / 20;
+    let other = |kind, body| Batch::new(RaftIndex(index), Term(term), kind, body);
     match index % 10 {
         0 => blank(index, term),
-        5 => NewBatch {
-            kind: BatchKind::Membership,
-            body: Body::other(format!("members {index}")),
-            ..blank(index, term)
-        },
-        7 => NewBatch {
-            kind: BatchKind::Command,
-            body: Body {
+        5 => other(BatchKind::Membership, Body::other(format!("members {index}"))),
+        7 => other(
+            BatchKind::Command,
+            Body {
                 first_time_us: index * 1000,
                 last_time_us: index * 1000,
                 ..Body::other(format!("command {index}"))
             },
-            ..blank(index, term)
-        },
+        ),
         n => records_on(&format!("fixture/topic{n}"), index, term, 3, 40),
     }
 }
@@ -48,7 +44,7 @@ fn options() -> LogOptions {
 }
 
 fn records_before(index: u64) -> u64 {
-    (0..index).map(|index| u64::from(entry(index).body.records)).sum()
+    (0..index).map(|index| u64::from(entry(index).header.records)).sum()
 }
 
 /// Copies the fixture to a folder of its own, because opening a log writes to it.
@@ -80,7 +76,7 @@ fn a_folder_of_version_1_opens_reads_and_goes_on() {
     for (index, batch) in (PURGED + 1..).zip(&read) {
         assert!(is_same(batch, &entry(index)), "entry {index}");
         assert_eq!(batch.header.base_offset, Offset(records_before(index)));
-        assert_eq!(batch.records().count() as u64, u64::from(entry(index).body.records));
+        assert_eq!(batch.records().count() as u64, u64::from(entry(index).header.records));
     }
     assert_eq!(log.read_vote().expect("readable"), Some(b"vote of version 1".to_vec()));
     assert_eq!(log.read_committed(), Some(b"committed 59".to_vec()));

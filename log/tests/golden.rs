@@ -24,7 +24,7 @@ use std::path::Path;
 
 use aklight_common::record::Body;
 use aklight_common::{RaftIndex, Term};
-use aklight_log::{BatchKind, Fsync, Log, LogOptions, MemoryDisk, NewBatch};
+use aklight_log::{Batch, BatchKind, Fsync, Log, LogOptions, MemoryDisk};
 use support::*;
 
 struct Script {
@@ -39,19 +39,14 @@ impl Script {
     }
 
     /// Returns a batch that takes one offset. Only the length of its body matters here.
-    fn batch(&self, ahead: u64, bytes: usize) -> NewBatch {
+    fn batch(&self, ahead: u64, bytes: usize) -> Batch {
         let last = self.log().bounds().last;
-        NewBatch {
-            index: RaftIndex(last.map_or(0, |last| last.1.0 + 1) + ahead),
-            term: Term(1),
-            kind: BatchKind::Records,
-            body: Body {
-                records: 1,
-                first_time_us: 1,
-                last_time_us: 1,
-                bytes: vec![b'x'; bytes].into(),
-            },
-        }
+        Batch::new(
+            RaftIndex(last.map_or(0, |last| last.1.0 + 1) + ahead),
+            Term(1),
+            BatchKind::Records,
+            Body { records: 1, first_time_us: 1, last_time_us: 1, bytes: vec![b'x'; bytes].into() },
+        )
     }
 
     fn set(&mut self, option: &str) {
@@ -110,10 +105,11 @@ impl Script {
             }
             "append" => {
                 let batches = (0..).zip(sizes()).map(|(ahead, bytes)| self.batch(ahead, bytes));
-                append(self.log(), batches.collect())
+                let batches = batches.collect();
+                wait(|done| self.log().append_here(batches, done).expect("the log takes them"))
             }
             "blank" => {
-                let blank = blank(self.batch(0, 0).index.0, 1);
+                let blank = blank(self.batch(0, 0).header.index.0, 1);
                 append(self.log(), vec![blank])
             }
             "group" => {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use aklight_common::clock::{Clock, ManualClock, SystemClock};
 use aklight_common::{Offset, RaftIndex};
 use aklight_log::disk::{DiskFile, DiskLock};
-use aklight_log::{Disk, Fsync, Health, Log, LogOptions, MemoryDisk, NewBatch};
+use aklight_log::{Batch, Disk, Fsync, Health, Log, LogOptions, MemoryDisk};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use support::*;
 
@@ -134,7 +134,7 @@ fn on_slow_disk(fsync: Fsync) -> (Log, Arc<Slow>) {
     (log, slow)
 }
 
-fn record(index: u64) -> Vec<NewBatch> {
+fn record(index: u64) -> Vec<Batch> {
     vec![records(index, 1, 1, 10)]
 }
 
@@ -361,8 +361,8 @@ fn nothing_is_vouched_for_that_came_during_a_sync() {
     assert_eq!(vouched(&disk, &log, next as usize - 1), first);
 }
 
-/// A pause between a sync and the next append, in microseconds. It is long enough that the log does
-/// not assume that the caller of the append has waited for the sync.
+/// A pause between a sync and the next append, in microseconds. Without a pause, the log expects
+/// more appends, and lets its writer thread sync them together.
 const PAUSE_US: u64 = 100;
 
 #[test]

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use aklight_common::clock::{Clock, ManualClock};
-use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
     Disk, DiskFile, Fsync, Health, Log, LogError, LogOptions, MemoryDisk, NoRoom, OpenError,
@@ -18,7 +17,7 @@ use support::*;
 
 /// Appends 40 batches of 3 records, which fill several segments, with a blank entry before every
 /// tenth batch.
-fn filled(log: &Log) -> Vec<aklight_log::NewBatch> {
+fn filled(log: &Log) -> Vec<aklight_log::Batch> {
     let mut batches = Vec::new();
     for n in 0..40 {
         let index = batches.len() as u64;
@@ -122,10 +121,10 @@ fn appends_must_follow_on() {
         Err(LogError::TermFalls { last: Term(2), got: Term(1) })
     ));
     let mut odd = blank(7, 2);
-    odd.body.records = 1;
+    odd.header.records = 1;
     assert!(matches!(refused(odd), Err(LogError::NoRecordsInKind(RaftIndex(7)))));
     let mut long = blank(7, 2);
-    long.body = Body::other(vec![0; aklight_log::BODY_BYTES_MAX + 1]);
+    long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
     assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
     append(&log, vec![blank(7, 2)]).expect("nothing was appended by the refused ones");
     // Entries that the log never had do not count as missing.
@@ -211,7 +210,10 @@ fn a_purge_forgets_entries_and_removes_whole_segments() {
         let check = |log: &Log| {
             let bounds = log.bounds();
             assert_eq!(bounds.purged.map(|purged| purged.1), Some(RaftIndex(upto)));
-            assert_eq!(bounds.purged.map(|purged| purged.0), Some(batches[upto as usize].term));
+            assert_eq!(
+                bounds.purged.map(|purged| purged.0),
+                Some(batches[upto as usize].header.term)
+            );
             assert_eq!((bounds.start_offset, bounds.end_offset), (start, before.end_offset));
             assert_eq!(bounds.last, before.last);
             assert_eq!(read_good(log).len(), batches.len() - upto as usize - 1);
@@ -437,8 +439,8 @@ fn wave(log: &Log, at_us: u64) {
     let from = log.bounds().last.map_or(0, |last| last.1.0 + 1);
     let batches = (from..from + 60).map(|index| {
         let mut batch = records(index, 1, 1, 100);
-        batch.body.first_time_us = at_us + index * 1000;
-        batch.body.last_time_us = at_us + index * 1000;
+        batch.header.first_time_us = at_us + index * 1000;
+        batch.header.last_time_us = at_us + index * 1000;
         batch
     });
     append(log, batches.collect()).expect("appended");

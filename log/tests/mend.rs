@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, Damage, HEADER_BYTES, Log, LogOptions, LostEnd, MemoryDisk, MendError, MendReport,
-    NewBatch, mend, verify,
+    Batch, Damage, HEADER_BYTES, Log, LogOptions, LostEnd, MemoryDisk, MendError, MendReport, mend,
+    verify,
 };
 use support::*;
 
@@ -20,7 +20,7 @@ fn small_segments() -> LogOptions {
 
 /// Returns batches of 2 records, and some blank ones, in the terms 1 to 4. There are about six in a
 /// segment.
-fn batches(count: u64) -> Vec<NewBatch> {
+fn batches(count: u64) -> Vec<Batch> {
     let batch = |n: u64| match n % 7 {
         4 | 5 => blank(n, 1 + n / 6),
         _ => records(n, 1 + n / 6, 2, 20),

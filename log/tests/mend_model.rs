@@ -5,7 +5,7 @@
 mod support;
 
 use aklight_common::RaftIndex;
-use aklight_log::{Batch, Damage, LogOptions, MemoryDisk, MendError, MendReport, NewBatch, mend};
+use aklight_log::{Batch, Damage, LogOptions, MemoryDisk, MendError, MendReport, mend};
 use support::*;
 
 /// The number of failed attempts after which a log is considered impossible to mend.
@@ -30,7 +30,7 @@ impl Dice {
         self.below(n) == 0
     }
 
-    fn entry(&mut self, index: u64, term: u64) -> NewBatch {
+    fn entry(&mut self, index: u64, term: u64) -> Batch {
         if self.one_in(4) {
             return blank(index, term);
         }
@@ -42,8 +42,8 @@ impl Dice {
 /// The entries that a log has, and the entries that were committed. Both begin alike, and a later
 /// leader has added the last committed ones.
 struct Story {
-    own: Vec<NewBatch>,
-    committed: Vec<NewBatch>,
+    own: Vec<Batch>,
+    committed: Vec<Batch>,
     /// The index from which on the entries of `own` were never committed.
     parting: u64,
 }
@@ -65,7 +65,7 @@ fn story(dice: &mut Dice) -> Story {
     Story { own, committed, parting }
 }
 
-fn built(options: &LogOptions, entries: &[NewBatch]) -> (MemoryDisk, Vec<Batch>) {
+fn built(options: &LogOptions, entries: &[Batch]) -> (MemoryDisk, Vec<Batch>) {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, options.clone());
     for entry in entries {

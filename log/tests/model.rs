@@ -17,9 +17,7 @@ use std::time::Duration;
 
 use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{
-    Batch, BatchHeader, BatchKind, Damage, Fsync, Log, LogOptions, MemoryDisk, NewBatch, mend,
-};
+use aklight_log::{Batch, BatchKind, Damage, Fsync, Log, LogOptions, MemoryDisk, mend};
 use proptest::prelude::*;
 use support::*;
 
@@ -96,7 +94,7 @@ fn step() -> impl Strategy<Value = Step> {
 #[derive(Debug, Default, Clone, PartialEq)]
 struct Model {
     /// All entries from 0 on, including purged ones.
-    entries: Vec<NewBatch>,
+    entries: Vec<Batch>,
     /// The number of purged entries.
     purged: usize,
     vote: Option<Vec<u8>>,
@@ -104,7 +102,7 @@ struct Model {
 }
 
 impl Model {
-    fn next(&self, shapes: &[(u32, usize)]) -> Vec<NewBatch> {
+    fn next(&self, shapes: &[(u32, usize)]) -> Vec<Batch> {
         let first = self.entries.len() as u64;
         let new = shapes.iter().zip(first..).map(|((count, payload), index)| match count {
             0 => blank(index, self.term),
@@ -114,26 +112,15 @@ impl Model {
     }
 
     fn offset_before(&self, entry: usize) -> Offset {
-        Offset(self.entries[..entry].iter().map(|batch| u64::from(batch.body.records)).sum())
+        Offset(self.entries[..entry].iter().map(|batch| u64::from(batch.header.records)).sum())
     }
 
     /// Returns the kept entries, as another broker has them.
     fn batches(&self) -> Vec<Batch> {
         let batch = |at: usize| {
-            let NewBatch { index, term, kind, body } = self.entries[at].clone();
-            let Body { records, first_time_us, last_time_us, bytes } = body;
-            let (base_offset, body_len) = (self.offset_before(at), bytes.len() as u32);
-            let header = BatchHeader {
-                index,
-                term,
-                kind,
-                base_offset,
-                records,
-                first_time_us,
-                last_time_us,
-                body_len,
-            };
-            Batch { header, body: bytes }
+            let mut batch = self.entries[at].clone();
+            batch.header.base_offset = self.offset_before(at);
+            batch
         };
         (self.purged..self.entries.len()).map(batch).collect()
     }
@@ -228,10 +215,9 @@ impl World {
                 let upto = model.entries.len() + usize::from(*more % 8);
                 // The log never gets the entries that a snapshot replaces, but their records take
                 // up offsets. So the model holds a batch in place of each of these entries.
-                let stood_for = |n: usize| NewBatch {
-                    kind: BatchKind::Records,
-                    body: Body { records: u32::from(*more / 8), ..Body::default() },
-                    ..blank(n as u64, 0)
+                let stood_for = |n: usize| {
+                    let body = Body { records: u32::from(*more / 8), ..Body::default() };
+                    Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
                     // Half of the purges replace entries that were never committed, and had other

@@ -6,16 +6,14 @@ use std::path::PathBuf;
 
 use aklight_common::record::{BodyBuilder, Record};
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{
-    Batch, BatchKind, HEADER_BYTES, Log, LogOptions, MemoryDisk, NewBatch, StoredPart,
-};
+use aklight_log::{Batch, BatchKind, HEADER_BYTES, Log, LogOptions, MemoryDisk, StoredPart};
 use support::*;
 
 const TOPICS: u64 = 300;
 
 /// Returns a batch whose records use many topics in turn, and that is long enough to have several
 /// parts.
-fn large(index: u64, records: u32) -> NewBatch {
+fn large(index: u64, records: u32) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in 0..u64::from(records) {
         // Every tenth record has the topic that occurs in all parts.
@@ -26,7 +24,7 @@ fn large(index: u64, records: u32) -> NewBatch {
         builder.push(&record);
     }
     let (index, term) = (RaftIndex(index), Term(1));
-    NewBatch { index, term, kind: BatchKind::Records, body: builder.finish() }
+    Batch::new(index, term, BatchKind::Records, builder.finish())
 }
 
 fn options() -> LogOptions {
@@ -179,7 +177,7 @@ fn a_part_that_is_damaged_is_no_answer_and_its_batch_tells() {
     log.close();
     let path = PathBuf::from(format!("{DIR}/00000000000000000000.log"));
     // This damages the third part of the first large batch, which follows a small one.
-    let first = records(0, 1, 3, 50).body.bytes.len() + HEADER_BYTES;
+    let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
     disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
     let (log, _) = open(&disk, options());
     let end = log.bounds().end_offset;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Disk, DiskFile, Entries, Entry, Log, LogOptions, MemoryDisk, NewBatch, OpenError, ProblemKind,
+    Batch, Disk, DiskFile, Entries, Entry, Log, LogOptions, MemoryDisk, OpenError, ProblemKind,
     RealDisk, Verified, verify,
 };
 use support::*;
@@ -19,7 +19,7 @@ fn small_segments() -> LogOptions {
     LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
 }
 
-fn batches(count: u64, term: u64) -> Vec<NewBatch> {
+fn batches(count: u64, term: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, term) } else { records(n, term, 2, 20) }).collect()
 }
 
@@ -206,9 +206,9 @@ fn replicas_are_alike_however_they_were_written_and_differ_where_they_differ() {
     assert_eq!(entries(&one).last().map(Entry::end_offset), Some(Offset(38)));
     truncate(&log, Some(11)).expect("truncated");
     let mut other = records(12, 1, 2, 20);
-    let mut body = other.body.bytes.to_vec();
+    let mut body = other.body.to_vec();
     *body.last_mut().expect("some") ^= 1;
-    other.body.bytes = body.into();
+    other.body = body.into();
     append(&log, vec![other]).expect("appended");
     let (one, two) = (entries(&one), entries(&two));
     assert_eq!(one[..12], two[..12]);

@@ -95,13 +95,13 @@ mod tests {
     use crossbeam_channel::bounded;
 
     use super::*;
-    use crate::{BatchKind, Log, LogOptions, MemoryDisk, NewBatch};
+    use crate::{Batch, BatchKind, Log, LogOptions, MemoryDisk};
 
     /// Returns whether the next entry was written and answered in this thread.
     fn is_written_here(log: &Log) -> bool {
         let index = log.bounds().last.map_or(RaftIndex(0), |(_, index)| index.next());
         let kind = BatchKind::Command;
-        let batch = NewBatch { index, term: Term(1), kind, body: Body::other("x") };
+        let batch = Batch::new(index, Term(1), kind, Body::other("x"));
         let (sender, answer) = bounded(1);
         let done = move |_| sender.send(std::thread::current().id()).expect("the test waits");
         log.append_here(vec![batch], Box::new(done)).expect("appended");

@@ -12,7 +12,7 @@ use aklight_common::clock::{ManualClock, SystemClock};
 use aklight_common::record::{Body, BodyBuilder, Record};
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, BatchKind, Bounds, Disk, Log, LogOptions, MemoryDisk, NewBatch, OpenReport, ReadError,
+    Batch, BatchKind, Bounds, Disk, Log, LogOptions, MemoryDisk, OpenReport, ReadError,
 };
 
 pub const DIR: &str = "/data/partition_0.log";
@@ -25,7 +25,7 @@ pub fn dir() -> &'static Path {
 }
 
 /// Returns a batch of records on `topic`, with the times `index · 1000 + n`.
-pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usize) -> NewBatch {
+pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usize) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in 0..u64::from(records) {
         let payload = vec![b'a' + ((index + n) % 26) as u8; payload];
@@ -33,16 +33,16 @@ pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usi
         builder.push(&Record { time_us, ..Record::new(topic, b"k", &payload) });
     }
     let (index, term) = (RaftIndex(index), Term(term));
-    NewBatch { index, term, kind: BatchKind::Records, body: builder.finish() }
+    Batch::new(index, term, BatchKind::Records, builder.finish())
 }
 
-pub fn records(index: u64, term: u64, records: u32, payload: usize) -> NewBatch {
+pub fn records(index: u64, term: u64, records: u32, payload: usize) -> Batch {
     records_on("metrics/docker/web/cpu", index, term, records, payload)
 }
 
-pub fn blank(index: u64, term: u64) -> NewBatch {
+pub fn blank(index: u64, term: u64) -> Batch {
     let (index, term) = (RaftIndex(index), Term(term));
-    NewBatch { index, term, kind: BatchKind::Blank, body: Body::default() }
+    Batch::new(index, term, BatchKind::Blank, Body::default())
 }
 
 /// Returns options with segments that are small enough for a test to fill several. Batches that are
@@ -76,7 +76,7 @@ pub fn wait(work: impl FnOnce(aklight_log::Done)) -> io::Result<()> {
     receiver.recv_timeout(PATIENCE).expect("answered in time")
 }
 
-pub fn append(log: &Log, batches: Vec<NewBatch>) -> io::Result<()> {
+pub fn append(log: &Log, batches: Vec<Batch>) -> io::Result<()> {
     let (sender, receiver) = crossbeam_channel::bounded(1);
     let done = move |result| sender.send(result).expect("the test waits");
     log.append(batches, Box::new(done)).map_err(io::Error::other)?;
@@ -138,11 +138,9 @@ pub fn read_good(log: &Log) -> Vec<Batch> {
 }
 
 /// Returns whether a stored batch is the one that was appended.
-pub fn is_same(stored: &Batch, new: &NewBatch) -> bool {
-    stored.header.index == new.index
-        && stored.header.term == new.term
-        && stored.header.kind == new.kind
-        && stored.body() == new.body
+pub fn is_same(stored: &Batch, new: &Batch) -> bool {
+    let header = stored.header;
+    Batch::new(header.index, header.term, header.kind, stored.body()) == *new
 }
 
 /// Returns the paths of the segments of a log on a simulated disk, in order.

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use aklight_common::record::{BodyBuilder, Record};
 use aklight_common::{RaftIndex, Term};
-use aklight_log::{BatchKind, Fsync, LogOptions, NewBatch};
+use aklight_log::{Batch, BatchKind, Fsync, LogOptions};
 use bytes::Bytes;
 
 use crate::standstill::BEGIN_S;
@@ -74,11 +74,11 @@ pub fn lines(records: u64) -> Bytes {
 
 /// Returns one record for each topic, in consecutive batches, the first of which is entry 0 of the log.
 #[must_use]
-pub fn batches() -> Vec<NewBatch> {
+pub fn batches() -> Vec<Batch> {
     (0..TOPICS / BATCH_RECORDS).map(batch).collect()
 }
 
-fn batch(index: u64) -> NewBatch {
+fn batch(index: u64) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in index * BATCH_RECORDS..(index + 1) * BATCH_RECORDS {
         let (topic, key, payload) = (topic(n), key(n), payload(n));
@@ -89,5 +89,5 @@ fn batch(index: u64) -> NewBatch {
         builder.push(&Record { time_us, ..Record::new(topic, key, payload) });
     }
     let (index, term) = (RaftIndex(index), Term(1));
-    NewBatch { index, term, kind: BatchKind::Records, body: builder.finish() }
+    Batch::new(index, term, BatchKind::Records, builder.finish())
 }

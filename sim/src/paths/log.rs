@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex};
-use aklight_log::{Driver, Log, LogOptions, MemoryDisk, NewBatch};
+use aklight_log::{Driver, Log, LogOptions, MemoryDisk};
 use anyhow::ensure;
 
 use super::load::{self, BATCH_RECORDS, TOPICS};
@@ -25,7 +25,9 @@ fn fill(log: &Log, driver: &mut Driver, rounds: u64) -> anyhow::Result<()> {
     let mut index = RaftIndex(0);
     for _ in 0..rounds {
         for batch in &batches {
-            log.append(vec![NewBatch { index, ..batch.clone() }], Box::new(drop))?;
+            let mut batch = batch.clone();
+            batch.header.index = index;
+            log.append(vec![batch], Box::new(drop))?;
             index = index.next();
         }
         driver.turn();

@@ -83,7 +83,7 @@ mod tests {
     use aklight_common::clock::ManualClock;
     use aklight_common::record::Body;
     use aklight_common::{RaftIndex, Term};
-    use aklight_log::{BatchKind, LogOptions, MemoryDisk, NewBatch};
+    use aklight_log::{Batch, BatchKind, LogOptions, MemoryDisk};
 
     use super::*;
 
@@ -95,12 +95,7 @@ mod tests {
         let (log, _) = Log::open(disk.shared(), Path::new(DIR), options, ManualClock::at(1))
             .expect("it opens");
         for index in (0..60).map(RaftIndex) {
-            let batch = NewBatch {
-                index,
-                term: Term(1),
-                kind: BatchKind::Command,
-                body: Body::other(vec![7; 500]),
-            };
+            let batch = Batch::new(index, Term(1), BatchKind::Command, Body::other(vec![7; 500]));
             log.append(vec![batch], Box::new(|_| {})).expect("appended");
         }
         assert!(log.wait_flushed(RaftIndex(59), Duration::from_secs(30)).expect("no failure"));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use aklight_common::record::Body;
-use aklight_log::{Batch, BatchKind, NewBatch};
+use aklight_log::{Batch, BatchKind};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +109,7 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
 }
 
 /// Converts an entry of openraft into a batch of the log.
-pub(super) fn batch_of(entry: Entry) -> io::Result<NewBatch> {
+pub(super) fn batch_of(entry: Entry) -> io::Result<Batch> {
     let (kind, body) = match entry.payload {
         EntryPayload::Blank => (BatchKind::Blank, Body::default()),
         EntryPayload::Membership(membership) => {
@@ -118,7 +118,7 @@ pub(super) fn batch_of(entry: Entry) -> io::Result<NewBatch> {
         EntryPayload::Normal(Proposal { kind, body, .. }) => (kind, body),
     };
     let (index, term) = (RaftIndex(entry.log_id.index), Term(entry.log_id.leader_id.term));
-    Ok(NewBatch { index, term, kind, body })
+    Ok(Batch::new(index, term, kind, body))
 }
 
 /// Converts a batch of the log into an entry of openraft.

@@ -99,8 +99,9 @@ pub struct GroupStatus {
 pub struct Group {
     pub(super) id: GroupId,
     core: Arc<RwLock<Core>>,
-    /// Locked while openraft takes over from [`Alone`], which orders the entries while there is only one copy.
-    opening: Arc<Mutex<()>>,
+    /// Locked while openraft takes over from [`Alone`], which orders the entries while there is only one copy. The
+    /// value says whether the group was shut down.
+    opening: Arc<Mutex<bool>>,
     pub(super) state: StateMachine,
     pub(super) peers: Arc<Peers>,
     pub(super) log: Log,
@@ -118,13 +119,13 @@ impl Group {
     pub async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let id = config.id;
         // This is a separate task, so that groups read their logs in parallel.
-        let started = AbortOnDropHandle::new(tokio::spawn(Self::go_on(config))).await;
+        let started = AbortOnDropHandle::new(tokio::spawn(Self::recover(config))).await;
         let died = |died| GroupError { id, what: "does not start", cause: io::Error::other(died) };
         started.map_err(died)?
     }
 
     /// Starts the group from the entries that its log holds.
-    async fn go_on(config: GroupConfig) -> Result<Self, GroupError> {
+    async fn recover(config: GroupConfig) -> Result<Self, GroupError> {
         let GroupConfig { id, log, machine, peers, begin } = config;
         let failed = |what, cause| GroupError { id, what, cause };
         let state =
@@ -198,7 +199,10 @@ impl Group {
     }
 
     async fn hand_over(&self) -> io::Result<Raft<Types, StateMachine>> {
-        let _turn = self.opening.lock().await;
+        let is_shut_down = self.opening.lock().await;
+        if *is_shut_down {
+            return Err(io::Error::other("the broker is shutting down"));
+        }
         let alone = match self.core() {
             Core::Raft(raft) => return Ok(raft),
             Core::Alone(alone) => alone,
@@ -462,6 +466,8 @@ impl Group {
     /// # Errors
     /// When the checkpoint cannot be written. The log is complete all the same.
     pub async fn shutdown(self) -> io::Result<()> {
+        // This waits for a takeover by openraft that has begun, and prevents a later one.
+        *self.opening.lock().await = true;
         match self.core() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot
             // be written.

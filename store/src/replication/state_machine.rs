@@ -108,6 +108,8 @@ struct Progress {
     snapshot: Option<AppliedUpTo>,
     purge_allowed: Option<AppliedUpTo>,
     bytes_since_checkpoint: usize,
+    /// Whether the machine failed to apply an entry. Its state may then contain a part of that entry.
+    is_torn: bool,
 }
 
 impl Progress {
@@ -249,6 +251,9 @@ impl StateMachine {
     }
 
     fn encode(&self, progress: &Progress) -> io::Result<Vec<u8>> {
+        if progress.is_torn {
+            return Err(io::Error::other("the state is not saved: an entry could not be applied"));
+        }
         let mut memberships = progress
             .memberships
             .iter()
@@ -331,13 +336,14 @@ impl StateMachine {
                 self.see_membership(&progress);
             }
             EntryPayload::Normal(proposal) => {
-                self.machine.apply(&Committed {
+                let applied = self.machine.apply(&Committed {
                     index: RaftIndex(entry.log_id.index),
                     term: Term(entry.log_id.leader_id.term),
                     kind: proposal.kind,
                     base_offset,
                     body: &proposal.body,
-                })?;
+                });
+                applied.inspect_err(|_| progress.is_torn = true)?;
                 progress.next_offset = Offset(base_offset.0 + u64::from(proposal.body.records));
                 progress.bytes_since_checkpoint += proposal.body.bytes.len();
             }

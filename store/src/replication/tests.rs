@@ -11,7 +11,7 @@ use aklight_common::clock::SystemClock;
 use aklight_common::record::Body;
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 use aklight_log::disk::MemoryDisk;
-use aklight_log::{BatchKind, Log, LogOptions, NewBatch, RealDisk};
+use aklight_log::{Batch, BatchKind, Log, LogOptions, RealDisk};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending, ready};
@@ -165,11 +165,13 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     let snapshot = snapshot.expect("there is one");
 
     let log = empty_log(&folder.path().join("b"));
-    let never_committed = |index| NewBatch {
-        index: RaftIndex(index),
-        term: Term(5),
-        kind: BatchKind::Command,
-        body: Body::other(Bytes::from_static(b"y")),
+    let never_committed = |index| {
+        Batch::new(
+            RaftIndex(index),
+            Term(5),
+            BatchKind::Command,
+            Body::other(Bytes::from_static(b"y")),
+        )
     };
     let tail = (0..4).map(never_committed).collect();
     log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
@@ -294,4 +296,81 @@ async fn a_voter_that_only_the_log_names_is_asked_for_its_vote() {
         }
     };
     tokio::time::timeout(Duration::from_secs(9), known).await.expect("the log has its address");
+}
+
+/// A state machine that keeps the offset and the body of each entry. It fails after it has kept the body `bad`.
+#[derive(Default)]
+struct Keeping(parking_lot::Mutex<Vec<(u64, Vec<u8>)>>);
+
+impl Machine for Keeping {
+    fn apply(&self, entry: &Committed<'_>) -> io::Result<()> {
+        self.0.lock().push((entry.base_offset.0, entry.body.bytes.to_vec()));
+        if entry.body.bytes == "bad" { Err(io::Error::other("a bad entry")) } else { Ok(()) }
+    }
+
+    fn lose(&self, _upto: Offset) {}
+
+    fn checkpoint(&self) -> io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(&*self.0.lock())?)
+    }
+
+    fn restore(&self, _next_offset: Offset, _checkpoint: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Starts a group with one copy, with or without openraft.
+async fn keeping(with_raft: bool) -> (Group, Arc<Keeping>) {
+    let machine = Arc::new(Keeping::default());
+    let config = group_on(1, log_on(&MemoryDisk::new()), alone(1));
+    let group = Group::start(GroupConfig { machine: machine.clone(), ..config }).await;
+    let group = group.expect("it leads");
+    if with_raft {
+        group.open_to_others().await.expect("openraft takes over");
+    }
+    assert_eq!(group.commits_alone(), !with_raft);
+    group.write(command(), Duration::from_secs(9)).await.expect("it is written");
+    (group, machine)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() {
+    let mut results = Vec::new();
+    for with_raft in [false, true] {
+        let (group, machine) = keeping(with_raft).await;
+        let (mut proposed, mut answers) = (Vec::new(), Vec::new());
+        for number in 1..=100 {
+            let mut body = aklight_common::record::BodyBuilder::default();
+            // Some batches are short enough for the caller's thread, and some are not.
+            for _ in 0..=number % 5 {
+                body.push(&aklight_common::record::Record::new("t", b"", &[number; 5_000]));
+            }
+            let proposal = Proposal::records(body.finish());
+            proposed.push(group.propose(proposal, group.view().term).await.expect("it is taken"));
+        }
+        for proposed in proposed {
+            answers.push(group.committed(proposed).await.expect("it is committed"));
+        }
+        results.push((answers, machine.0.lock().clone()));
+    }
+    assert!(results[0] == results[1] && results[0].1.len() == 101);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_checkpoint_is_written_after_an_entry_that_was_applied_in_part() {
+    for with_raft in [false, true] {
+        let (group, _) = keeping(with_raft).await;
+        let bad = Proposal::command(Bytes::from_static(b"bad"), 1);
+        group.write(bad, Duration::from_secs(2)).await.expect_err("it cannot be applied");
+        let refused = group.checkpoint().await.expect_err("the state holds a part of the entry");
+        assert!(refused.to_string().contains("could not be applied"), "{refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openraft_does_not_take_over_a_group_that_was_shut_down() {
+    let (group, _) = keeping(false).await;
+    group.clone().shutdown().await.expect("it ends");
+    let Err(refused) = group.open_to_others().await else { panic!("openraft has started") };
+    assert!(refused.to_string().contains("shutting down"), "{refused}");
 }

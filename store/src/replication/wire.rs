@@ -8,9 +8,8 @@
 
 use std::io;
 
-use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Batch, BatchHeader, BatchKind, NewBatch};
+use aklight_log::{Batch, BatchKind};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
@@ -40,8 +39,7 @@ pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> io::Result<
     put_log_id(&mut out, request.leader_commit.as_ref());
     out.put_u32_le(count(request.entries.len())?);
     for entry in request.entries {
-        let NewBatch { index, term, kind, body } = codec::batch_of(entry)?;
-        put_entry(&mut out, index, term, kind, &body);
+        put_batch(&mut out, &codec::batch_of(entry)?);
     }
     Ok(seal(out))
 }
@@ -247,9 +245,8 @@ pub fn encode_entries(batches: &[Batch]) -> io::Result<Bytes> {
     let mut out = checked(256);
     out.put_u32_le(count(batches.len())?);
     for batch in batches {
-        let BatchHeader { index, term, kind, .. } = batch.header;
         out.put_u64_le(batch.header.base_offset.0);
-        put_entry(&mut out, index, term, kind, &batch.body());
+        put_batch(&mut out, batch);
     }
     Ok(seal(out))
 }
@@ -310,30 +307,20 @@ fn get_log_id(body: &mut Bytes) -> io::Result<Option<LogId>> {
     Ok(Some(log_id(term, get_number(body)?)))
 }
 
-fn put_entry(out: &mut BytesMut, index: RaftIndex, term: Term, kind: BatchKind, body: &Body) {
-    out.reserve(ENTRY_HEAD_BYTES + body.bytes.len());
-    out.put_u64_le(index.0);
-    out.put_u64_le(term.0);
-    out.put_u8(kind as u8);
-    put_body(out, body);
+fn put_batch(out: &mut BytesMut, batch: &Batch) {
+    out.reserve(ENTRY_HEAD_BYTES + batch.body.len());
+    out.put_u64_le(batch.header.index.0);
+    out.put_u64_le(batch.header.term.0);
+    out.put_u8(batch.header.kind as u8);
+    put_body(out, &batch.body());
 }
 
 fn get_batch(body: &mut Bytes, base_offset: Offset) -> io::Result<Batch> {
     let index = RaftIndex(get_number(body)?);
     let term = Term(get_number(body)?);
-    let kind = get_kind(body)?;
-    let Body { records, first_time_us, last_time_us, bytes } = get_body(body)?;
-    let header = BatchHeader {
-        index,
-        term,
-        kind,
-        base_offset,
-        records,
-        first_time_us,
-        last_time_us,
-        body_len: count(bytes.len())?,
-    };
-    Ok(Batch { header, body: bytes })
+    let mut batch = Batch::new(index, term, get_kind(body)?, get_body(body)?);
+    batch.header.base_offset = base_offset;
+    Ok(batch)
 }
 
 fn get_kind(body: &mut Bytes) -> io::Result<BatchKind> {
@@ -355,6 +342,8 @@ fn count(number: usize) -> io::Result<u32> {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::record::Body;
+
     use super::*;
     use crate::replication::types::Payload;
 
