@@ -288,6 +288,9 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
         register(&mut nc, &format!("connected{id}"));
         nc
     });
+    assert!(
+        cluster.nc(1).refused("FORGET_CONSUMER|connected2", "forbidden").contains("is connected")
+    );
     let registered = Instant::now();
     let start = register(&mut cluster.nc(1), "gone");
     wait_for("a record is stored", || cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));

@@ -113,12 +113,15 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let first = consumer.ask("REGISTER_CONSUMER|c|1");
     let refused = nc.ask("FORGET_CONSUMER|c");
     assert!(refused.starts_with("ERR|forbidden|the consumer 'c' is connected"), "{refused}");
+    let has_new_format = || get(broker.http, "/debug/events").1.contains("support format 1");
+    assert!(!has_new_format(), "a refused request must not raise the format level");
     consumer.ask("QUIT");
     assert!(nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
     assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), first, "it is known");
     // The earlier connection of this consumer may end a moment later. Until then, the consumer
     // cannot be forgotten.
     wait_for("it is forgotten", || nc.ask("FORGET_CONSUMER|c") == "OK");
+    assert!(has_new_format());
     let refused = nc.ask("FORGET_CONSUMER|c");
     assert!(
         refused.starts_with("ERR|not_registered|no persistent consumer is called"),

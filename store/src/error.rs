@@ -30,9 +30,13 @@ pub enum StoreError {
     /// The broker has no room for the records or for the consumer now.
     #[error("{0}")]
     Busy(String),
-    /// The same request may succeed later, or at another broker.
+    /// The same request may succeed later, or at another broker. No record was stored.
     #[error("{0}")]
     Unavailable(String),
+    /// It is not known whether the records were stored. If the client repeats them without sequence numbers, they may
+    /// be stored twice.
+    #[error("{0}: whether it was stored is not known")]
+    Unknown(String),
     /// The disk cannot be read, or its data cannot be decoded.
     #[error("{0}")]
     Broken(String),

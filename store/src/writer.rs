@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::StoreError;
 use crate::partition::topics::Topics;
 use crate::partition::{Outcome, PRODUCE_WAIT, Parcel, Placed, ProduceError};
+use crate::sessions::LEVEL_HEADERS;
 use crate::store::{Store, permits};
 
 /// How long a caller waits for a record or an acknowledgement to become durable. The partitions themselves wait a
@@ -35,9 +36,7 @@ pub async fn write(
         Some(partition) => writer.add_to(partition, &record)?,
         None => drop(writer.add(&record)?),
     }
-    let unknown = || {
-        StoreError::Unavailable("whether the record was stored is not known: try again".to_owned())
-    };
+    let unknown = || StoreError::Unknown("the partition gave the record no offset".to_owned());
     let ticket = writer.hand_in().await.pop().ok_or_else(unknown)?;
     match ticket.settled().await?.of(0) {
         Some(Outcome::Stored(offset)) => Ok(offset),
@@ -72,8 +71,8 @@ impl Ticket {
     pub async fn settled(self) -> Result<Placed, StoreError> {
         match timeout_at(self.until, self.told).await {
             Ok(Ok(told)) => Ok(told?),
-            Ok(Err(_)) | Err(_) => Err(StoreError::Unavailable(
-                "the record is not durable within the time limit, or the broker is shutting down: whether it was stored is not known; repeat it with PRODUCE_ONCE"
+            Ok(Err(_)) | Err(_) => Err(StoreError::Unknown(
+                "the record is not durable within the time limit, or the broker is shutting down"
                     .to_owned(),
             )),
         }
@@ -120,7 +119,8 @@ impl Writer {
     /// Adds a record. Returns the partition that its key selects.
     ///
     /// # Errors
-    /// When the record has a new topic and the partition has reached its limit of topics.
+    /// When the record has a new topic and the partition has reached its limit of topics. Also when the record has
+    /// headers, and [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         let partitioner = &self.store.partitions.partitioner;
@@ -134,6 +134,9 @@ impl Writer {
 
     #[inline]
     fn add_to(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
+        if !record.extras.is_none() {
+            check_headers_allowed(&self.store)?;
+        }
         let share = self.expected_bytes / self.batches.len();
         let batch = &mut self.batches[partition.0 as usize];
         if batch.body.is_empty() {
@@ -193,6 +196,15 @@ impl Writer {
         }
         tickets
     }
+}
+
+/// Refuses headers while a broker of the cluster may be unable to read them. They would stop its partition.
+#[cold]
+fn check_headers_allowed(store: &Store) -> Result<(), StoreError> {
+    if store.sessions.metadata().level() >= LEVEL_HEADERS {
+        return Ok(());
+    }
+    Err(StoreError::Unavailable("the cluster does not allow headers yet: try again".to_owned()))
 }
 
 fn topics_of(store: &Store, partition: PartitionId) -> Option<&Topics> {

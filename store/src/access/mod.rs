@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use aklight_common::record::Record;
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{self, Change, ClusterView, PartitionView};
@@ -103,7 +103,7 @@ impl Access {
         key: &[u8],
         payload: &[u8],
     ) -> Result<Offset, StoreError> {
-        writer::write(&self.store, None, Record::new(topic, key, payload)).await
+        self.write_to(None, Record::new(topic, key, payload)).await
     }
 
     /// Stores a record in the partition that has the newest record of the topics that `earlier` matches, so that
@@ -121,7 +121,17 @@ impl Access {
         let newest = self.newest(std::slice::from_ref(earlier));
         let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
         let partition = newest.map(|newest| newest.partition);
-        writer::write(&self.store, partition, Record::new(topic, key, payload)).await
+        self.write_to(partition, Record::new(topic, key, payload)).await
+    }
+
+    async fn write_to(
+        &self,
+        partition: Option<PartitionId>,
+        record: Record<'_>,
+    ) -> Result<Offset, StoreError> {
+        let offset = writer::write(&self.store, partition, record).await?;
+        self.store.stats.records_stored.inc();
+        Ok(offset)
     }
 
     /// Returns the cluster, as this broker sees it.

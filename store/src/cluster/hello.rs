@@ -121,6 +121,15 @@ impl Joining {
             let metadata = sessions.as_ref().map(|sessions| sessions.metadata());
             metadata.map_or(Standing::Undecided, |known| known.standing(from, &hello.incarnation))
         };
+        if hello.join
+            && hello.level < FORMAT_LEVEL
+            && standing_now() == Standing::Expected
+            && let Some(sessions) = &sessions
+        {
+            // Another broker may have raised the format level a moment ago.
+            let current = sessions.group().barrier(ANSWER_WAIT).await;
+            current.map_err(|error| PeerError::Refused(error.to_string()))?;
+        }
         let level = sessions.as_ref().map_or(0, |sessions| sessions.metadata().level());
         if hello.join && hello.level < level {
             return Err(PeerError::Refused(format!(

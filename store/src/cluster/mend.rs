@@ -186,7 +186,8 @@ impl Mender<'_> {
                     break;
                 }
             }
-            // No broker has these entries now. Requests for those of the next damaged place could take as long again.
+            // Stop if no broker can send the missing entries now. Asking for the next damaged range of the log would
+            // probably end in another timeout.
             let Some(filling) = filling.filter(|f| f.is_whole || fetched.is_empty()) else { break };
             bytes += filling.batches.iter().map(|batch| batch.body.len()).sum::<usize>();
             let is_last = !filling.is_whole || bytes >= FETCH_BYTES;

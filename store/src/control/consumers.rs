@@ -24,12 +24,13 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
     if !store.sessions.is_registered(id).await? {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
     }
-    raise(store, LEVEL_FORGET).await?;
     if store.sessions.is_connected(id) || is_connected_elsewhere(store, id).await {
         return Err(StoreError::Refused(format!(
             "the consumer '{id}' is connected: stop it first"
         )));
     }
+    // This comes last, because a refused request must not prevent a return to the previous release.
+    raise(store, LEVEL_FORGET).await?;
     store.sessions.write(&MetaCommand::Forget { consumer: id.to_owned() }).await?;
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }

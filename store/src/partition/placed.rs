@@ -14,7 +14,7 @@ pub enum ProduceError {
     #[error("{0}: nothing was stored, try again")]
     NotStored(String),
     /// The records were sent or proposed; they may be stored or not.
-    #[error("{0}: whether it was stored is not known; repeat it with PRODUCE_ONCE")]
+    #[error("{0}: whether it was stored is not known")]
     Unknown(String),
     /// This broker does not lead the partition, and it does not pass on records that another broker has passed on to
     /// it. Nothing was stored. Clients never get this error.
@@ -26,7 +26,10 @@ impl From<ProduceError> for StoreError {
     fn from(error: ProduceError) -> Self {
         match error {
             ProduceError::NoRoom(_) => Self::Busy(error.to_string()),
-            _ => Self::Unavailable(error.to_string()),
+            ProduceError::Unknown(why) => Self::Unknown(why),
+            ProduceError::NotStored(_) | ProduceError::NotLeader => {
+                Self::Unavailable(error.to_string())
+            }
         }
     }
 }

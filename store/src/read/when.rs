@@ -36,7 +36,7 @@ pub struct When<'a> {
 }
 
 impl<'a> When<'a> {
-    /// Creates a `When` for a partition, with the current time.
+    /// Prepares a search by time in a partition. The clock is read once, here.
     #[must_use]
     pub fn of(partition: &'a Partition) -> Self {
         Self { partition, now_us: partition.now_us(), stretches: OnceCell::new() }

@@ -50,7 +50,9 @@ impl From<StoreError> for Problem {
             StoreError::NoConsumer(_) => StatusCode::NOT_FOUND,
             StoreError::Forbidden(_) => StatusCode::FORBIDDEN,
             StoreError::Refused(_) => StatusCode::CONFLICT,
-            StoreError::Busy(_) | StoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            StoreError::Busy(_) | StoreError::Unavailable(_) | StoreError::Unknown(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             StoreError::Gap(_) | StoreError::Broken(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self { status, text: error.to_string() }

@@ -13,6 +13,9 @@ pub(super) fn of_store(error: &StoreError) -> WireError {
         StoreError::Forbidden(_) | StoreError::Refused(_) => ErrorCode::Forbidden,
         StoreError::Busy(_) => ErrorCode::Busy,
         StoreError::Unavailable(_) => ErrorCode::Unavailable,
+        StoreError::Unknown(_) => {
+            return ErrorCode::Unavailable.with(&format!("{error}; repeat it with PRODUCE_ONCE"));
+        }
         StoreError::Broken(_) => ErrorCode::Internal,
     };
     code.with(&error.to_string())
