@@ -22,6 +22,7 @@ use aklight_store::{
     Addresses, Door, Ending, Environment, Faults, Node, NodeError, Opened, StoreConfig, Telemetry,
     data_dir, history,
 };
+use futures_util::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
@@ -105,14 +106,14 @@ impl Broker {
         }
         let stopping = CancellationToken::new();
         let store = Arc::new(OnceLock::new());
-        let admin = tokio::spawn(http::serve(
-            http_listener,
+        let http_door = http::HttpDoor::new(
             store.clone(),
             telemetry.clone(),
             config.http.clone(),
             clock.clone(),
             stopping.clone(),
-        ));
+        );
+        let admin = tokio::spawn(http::serve(http_listener, http_door, clock.clone()).map(Ok));
         let faults = Arc::new(Faults::new(config.allow_faults));
         let door = Arc::new(Door::new(config.store.broker, faults));
         let peers = peer_listener.map(|listener| {

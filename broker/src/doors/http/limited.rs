@@ -10,20 +10,18 @@
 //! with each byte that the client reads.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use aklight_common::clock::SharedClock;
 use axum::body::{Body, to_bytes};
-use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::serve::{IncomingStream, Listener};
+use axum::serve::Listener;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -51,18 +49,12 @@ const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// How long a request waits while too many others of its kind are in progress.
 const TURN_WAIT: Duration = Duration::from_secs(10);
 
-/// A listener that accepts a limited number of connections at once.
-pub(super) struct Limited {
-    listener: TcpListener,
-    places: Arc<Places>,
-}
-
 /// A connection that fails when it has lasted too long, or when the broker needs its place for another one.
-pub(super) struct Placed {
-    socket: Noting<TcpStream>,
+pub(super) struct LimitedConnection<S> {
+    socket: Noting<S>,
     time_is_up: Pin<Box<Sleep>>,
     lost: Pin<Box<WaitForCancellationFutureOwned>>,
-    lease: Lease,
+    pub(super) lease: Lease,
 }
 
 /// The part of a connection's state that its requests can use.
@@ -82,12 +74,6 @@ impl Lease {
     pub(super) fn extend(&self) {
         self.is_stream.store(true, Ordering::Relaxed);
         self.place.give_back();
-    }
-}
-
-impl Connected<IncomingStream<'_, Limited>> for Lease {
-    fn connect_info(stream: IncomingStream<'_, Limited>) -> Self {
-        stream.io().lease.clone()
     }
 }
 
@@ -127,40 +113,29 @@ pub(super) async fn wait_turn(
     answer
 }
 
-impl Limited {
-    pub(super) fn new(listener: TcpListener, clock: SharedClock) -> Self {
-        Self { listener, places: Places::new(REQUESTS_MAX, Duration::ZERO, clock) }
-    }
+/// Accepts the next connection, and gives it one of the places.
+pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
+    // After an error, axum's own `accept` waits a little and tries again.
+    let (socket, peer) = Listener::accept(listener).await;
+    // This waits only if too many connections that were replaced by others are still closing.
+    let place = places.wait(peer.ip()).await;
+    place.serve(false);
+    // If the client of an event stream vanishes, the stream must not count as open for a quarter of an hour, which is
+    // how long TCP would wait. If the option cannot be set, the stream counts as open for that time.
+    let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(CONNECTION_MAX));
+    (socket, place)
 }
 
-impl Listener for Limited {
-    type Io = Placed;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Placed, SocketAddr) {
-        // After an error, axum's own `accept` waits a little and tries again.
-        let (socket, peer) = Listener::accept(&mut self.listener).await;
-        // This waits only if too many connections that were replaced by others are still closing.
-        let place = Arc::new(self.places.wait(peer.ip()).await);
-        place.serve(false);
-        // If the client of an event stream vanishes, the stream must not count as open for a quarter of an hour, which
-        // is how long TCP would wait. If the option cannot be set, the stream counts as open for that time.
-        let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(CONNECTION_MAX));
-        let placed = Placed {
+impl<S> LimitedConnection<S> {
+    pub(super) fn new(socket: S, place: Arc<Place>) -> Self {
+        Self {
             lost: Box::pin(place.lost().clone().cancelled_owned()),
             socket: Noting { under: socket, place: place.clone() },
             time_is_up: Box::pin(sleep(CONNECTION_MAX)),
             lease: Lease { place, is_stream: Arc::default() },
-        };
-        (placed, peer)
+        }
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-impl Placed {
     /// Fails when the connection has lasted too long, or when the broker needs its place for another one. Otherwise,
     /// makes sure that the current task is woken when either happens.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
@@ -170,7 +145,7 @@ impl Placed {
     }
 }
 
-impl AsyncRead for Placed {
+impl<S: AsyncRead + Unpin> AsyncRead for LimitedConnection<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -181,7 +156,7 @@ impl AsyncRead for Placed {
     }
 }
 
-impl AsyncWrite for Placed {
+impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -21,24 +21,33 @@ mod page;
 mod problem;
 
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_store::{Access, Caller, Store, Telemetry};
+use axum::Router;
 use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
-use crate::places::Places;
+use crate::places::{Place, Places};
 use guard::Guard;
-use limited::{Lease, Limited};
+use limited::{Lease, LimitedConnection};
 use problem::Problem;
 
 pub use limited::CONNECTIONS_MAX;
@@ -80,39 +89,87 @@ const _: () = assert!(QUESTIONS_MAX + ORDERS_MAX + SCRAPES_MAX < limited::REQUES
 /// The OpenAPI description of this interface.
 const DESCRIPTION: &str = include_str!("openapi.json");
 
-/// Serves HTTP until the broker shuts down.
+/// The state that all HTTP connections share.
+#[derive(Clone)]
+pub struct HttpDoor {
+    router: Router,
+    stopping: CancellationToken,
+}
+
+impl HttpDoor {
+    /// Creates the routes. When `stopping` is cancelled, connections finish their current request and are closed.
+    #[must_use]
+    pub fn new(
+        store: Started,
+        telemetry: Telemetry,
+        config: HttpConfig,
+        clock: SharedClock,
+        stopping: CancellationToken,
+    ) -> Self {
+        let guard = Guard { started: store.clone(), hosts: config.hosts };
+        let few = |max| {
+            let places = Places::new(max, Duration::ZERO, clock.clone());
+            from_fn_with_state(places, limited::wait_turn)
+        };
+        let scrapes = metrics::routes(store.clone(), &telemetry.stats, config.metric_names);
+        let guarded = api::routes(store.clone(), clock.clone())
+            .layer(few(QUESTIONS_MAX))
+            .merge(cluster::routes(store.clone()))
+            .merge(cluster::orders(store.clone()).layer(few(ORDERS_MAX)))
+            .merge(health::events(telemetry.events))
+            .merge(scrapes.layer(few(SCRAPES_MAX)))
+            .layer(from_fn_with_state(guard, guard::check));
+        let router = guarded
+            .merge(health::routes(store))
+            .merge(page::routes())
+            .route("/openapi.json", get(description));
+        // `with_state` prepares the routes once, so that this is not done for each request.
+        Self { router: router.with_state(()), stopping }
+    }
+}
+
+/// Accepts and serves connections until the broker shuts down.
+pub async fn serve(mut listener: TcpListener, door: HttpDoor, clock: SharedClock) {
+    let places = Places::new(limited::REQUESTS_MAX, Duration::ZERO, clock);
+    let connections = TaskTracker::new();
+    while let Some((socket, place)) =
+        door.stopping.run_until_cancelled(limited::accept(&mut listener, &places)).await
+    {
+        let ((reading, writing), door) = (socket.into_split(), door.clone());
+        connections.spawn(async move {
+            if let Err(error) = converse(reading, writing, door, Arc::new(place)).await {
+                tracing::debug!(%error, "an HTTP connection broke");
+            }
+        });
+    }
+    drop(listener);
+    connections.close();
+    connections.wait().await;
+}
+
+/// Serves one HTTP client over a reader and a writer, until either side ends the connection.
 ///
 /// # Errors
-/// When the listener fails.
-pub async fn serve(
-    listener: TcpListener,
-    store: Started,
-    telemetry: Telemetry,
-    config: HttpConfig,
-    clock: SharedClock,
-    stopping: CancellationToken,
+/// When the connection breaks or lasts too long, or the client does not speak HTTP/1.
+pub async fn converse(
+    reading: impl AsyncRead + Unpin,
+    writing: impl AsyncWrite + Unpin,
+    door: HttpDoor,
+    place: Arc<Place>,
 ) -> io::Result<()> {
-    let guard = Guard { started: store.clone(), hosts: config.hosts };
-    let few = |max| {
-        let places = Places::new(max, Duration::ZERO, clock.clone());
-        from_fn_with_state(places, limited::wait_turn)
-    };
-    let scrapes = metrics::routes(store.clone(), &telemetry.stats, config.metric_names);
-    let guarded = api::routes(store.clone(), clock.clone())
-        .layer(few(QUESTIONS_MAX))
-        .merge(cluster::routes(store.clone()))
-        .merge(cluster::orders(store.clone()).layer(few(ORDERS_MAX)))
-        .merge(health::events(telemetry.events))
-        .merge(scrapes.layer(few(SCRAPES_MAX)))
-        .layer(from_fn_with_state(guard, guard::check));
-    let router = guarded
-        .merge(health::routes(store))
-        .merge(page::routes())
-        .route("/openapi.json", get(description));
-    let service = router.into_make_service_with_connect_info::<Lease>();
-    axum::serve(Limited::new(listener, clock), service)
-        .with_graceful_shutdown(async move { stopping.cancelled().await })
-        .await
+    let socket = LimitedConnection::new(tokio::io::join(reading, writing), place);
+    let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(door.router));
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(lease.clone()));
+        routes.call(request)
+    });
+    let mut connection =
+        pin!(http1::Builder::new().serve_connection(TokioIo::new(socket), service));
+    if let Some(ended) = door.stopping.run_until_cancelled(connection.as_mut()).await {
+        return ended.map_err(io::Error::other);
+    }
+    connection.as_mut().graceful_shutdown();
+    connection.await.map_err(io::Error::other)
 }
 
 async fn description() -> Response {

@@ -35,7 +35,7 @@ use std::time::Duration;
 use aklight_store::transport::MESSAGE_BYTES_MAX;
 
 pub use client::GrpcTransport;
-pub use server::serve;
+pub use server::{PeerDoor, converse, serve};
 
 /// The maximum length of a message on the wire, in bytes: a body, and some room for the fields of the envelope. Of
 /// those, only the cluster's name has no fixed length.

@@ -27,6 +27,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +61,22 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// have long switched to the next leader by then.
 const DRAIN: Duration = Duration::from_secs(2);
 
+/// The state that all connections of other brokers share.
+#[derive(Clone)]
+pub struct PeerDoor {
+    handler: Arc<dyn PeerHandler>,
+    stopping: CancellationToken,
+    first_message_max: Duration,
+}
+
+impl PeerDoor {
+    /// Creates a door that passes messages to `handler` until `stopping` is cancelled.
+    #[must_use]
+    pub fn new(handler: Arc<dyn PeerHandler>, stopping: CancellationToken) -> Self {
+        Self { handler, stopping, first_message_max: FIRST_MESSAGE_MAX }
+    }
+}
+
 /// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds.
 ///
 /// # Errors
@@ -83,6 +100,7 @@ pub(super) async fn serve_with(
     // This function also cancels its token when the listener fails. It uses a child token, because cancelling the
     // caller's token would stop the whole broker.
     let stopping = stopping.child_token();
+    let door = PeerDoor { first_message_max, ..PeerDoor::new(handler, stopping.clone()) };
     let places = Places::new(CONNECTIONS_MAX, Duration::ZERO, clock);
     let connections = TaskTracker::new();
     let cut = CancellationToken::new();
@@ -95,13 +113,12 @@ pub(super) async fn serve_with(
             // A later connection may replace this one at any time. The other broker then connects again when it has
             // something to send.
             place.serve(false);
-            let (handler, stopping) = (handler.clone(), stopping.clone());
-            let desk = Desk { handler, stopping, first_message_max, place: place.clone() };
+            let door = door.clone();
             let cut = cut.clone();
             connections.spawn(async move {
                 let ended = tokio::select! {
-                    ended = converse(socket, Arc::new(desk)) => ended,
-                    () = place.lost().cancelled() => Err("another connection has its place".into()),
+                    ended = converse_on(socket, door, place.clone()) => ended,
+                    () = place.lost().cancelled() => Err(io::Error::other("another connection has its place")),
                     () = cut.cancelled() => return,
                 };
                 if let Err(error) = ended {
@@ -134,15 +151,27 @@ async fn accept(listener: &TcpListener) -> io::Result<Option<(TcpStream, SocketA
     }
 }
 
-async fn converse(
-    socket: TcpStream,
-    desk: Arc<Desk>,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn converse_on(mut socket: TcpStream, door: PeerDoor, place: Arc<Place>) -> io::Result<()> {
     prepare(&socket)?;
-    let (stopping, first_message_max) = (desk.stopping.clone(), desk.first_message_max);
-    let socket = Noting { under: socket, place: desk.place.clone() };
+    let (reading, writing) = socket.split();
+    converse(reading, writing, door, place).await
+}
+
+/// Serves another broker over a reader and a writer, until either side ends the connection.
+///
+/// # Errors
+/// When the connection breaks, or the other side does not speak HTTP/2.
+pub async fn converse(
+    reading: impl AsyncRead + Unpin,
+    writing: impl AsyncWrite + Unpin,
+    door: PeerDoor,
+    place: Arc<Place>,
+) -> io::Result<()> {
+    let PeerDoor { handler, stopping, first_message_max } = door;
+    let socket = Noting { under: tokio::io::join(reading, writing), place: place.clone() };
+    let desk = Desk { handler, stopping: stopping.clone(), place };
     let heard = Arc::new(AtomicBool::new(false));
-    let peer = PeerServer::from_arc(desk).max_decoding_message_size(WIRE_BYTES_MAX);
+    let peer = PeerServer::new(desk).max_decoding_message_size(WIRE_BYTES_MAX);
     let service = {
         let heard = heard.clone();
         service_fn(move |request: hyper::Request<Incoming>| {
@@ -164,7 +193,7 @@ async fn converse(
     let (mut patient, mut open) = (true, true);
     loop {
         tokio::select! {
-            ended = connection.as_mut() => return Ok(ended?),
+            ended = connection.as_mut() => return ended.map_err(io::Error::other),
             () = patience.as_mut(), if patient => patient = false,
             () = stopping.cancelled(), if open => {
                 open = false;
@@ -182,7 +211,6 @@ async fn converse(
 struct Desk {
     handler: Arc<dyn PeerHandler>,
     stopping: CancellationToken,
-    first_message_max: Duration,
     place: Arc<Place>,
 }
 

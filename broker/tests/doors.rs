@@ -1,0 +1,50 @@
+//! Tests that the HTTP door and the peer door serve a connection that is not a socket. The
+//! simulation does the same with the line door.
+
+use std::sync::Arc;
+
+use aklight_broker::config::{HttpConfig, MetricNames};
+use aklight_broker::doors::http::{self, HttpDoor};
+use aklight_broker::doors::peer::{self, PeerDoor};
+use aklight_broker::places::Place;
+use aklight_common::BrokerId;
+use aklight_common::clock::SystemClock;
+use aklight_store::{Door, Faults, Opened, Telemetry};
+use bytes::Bytes;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
+use tokio_util::sync::CancellationToken;
+
+#[tokio::test]
+async fn http_is_served_over_a_pipe_until_the_broker_stops() {
+    let (clock, stopping) = (SystemClock::shared(), CancellationToken::new());
+    let config = HttpConfig { hosts: Vec::new(), metric_names: MetricNames::Cadvisor };
+    let telemetry = Telemetry::new(clock.clone());
+    let door = HttpDoor::new(Arc::default(), telemetry, config, clock, stopping.clone());
+    let (mut client, server) = duplex(4096);
+    let (reading, writing) = split(server);
+    let served = tokio::spawn(http::converse(reading, writing, door, Arc::new(Place::alone())));
+    client.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("sent");
+    let mut status = [0; 12];
+    client.read_exact(&mut status).await.expect("an answer");
+    assert_eq!(&status, b"HTTP/1.1 200");
+    stopping.cancel();
+    served.await.expect("no panic").expect("the idle connection is closed without an error");
+}
+
+#[tokio::test]
+async fn another_broker_is_answered_over_a_pipe() {
+    let handler = Opened(Arc::new(Door::new(BrokerId(1), Arc::new(Faults::new(false)))));
+    let door = PeerDoor::new(Arc::new(handler), CancellationToken::new());
+    let (client, server) = duplex(4096);
+    let (reading, writing) = split(server);
+    tokio::spawn(peer::converse(reading, writing, door, Arc::new(Place::alone())));
+    let (mut client, connection) = h2::client::handshake(client).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    let call = hyper::Request::post("http://broker/aklight.peer.v1.Peer/Call").body(());
+    let (reply, mut body) = client.send_request(call.expect("a request"), false).expect("sent");
+    // A gRPC message of length 0 is an envelope with default values. It is addressed to broker 0.
+    body.send_data(Bytes::from_static(&[0; 5]), true).expect("sent");
+    let reply = reply.await.expect("a reply").into_body().data().await;
+    let reply = reply.expect("a message").expect("readable");
+    assert!(String::from_utf8_lossy(&reply).contains("broker 1"), "{reply:?}");
+}
