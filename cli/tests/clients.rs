@@ -153,3 +153,13 @@ fn a_refused_record_is_told_and_makes_the_exit_code_1() {
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("bad_number") || text.contains("no partition"), "{text}");
 }
+
+#[test]
+fn headers_are_shown_in_their_order_and_names_may_repeat() {
+    let broker = broker();
+    let to = &broker.brokers;
+    stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", to]);
+    let fetched = stdout_of(&["fetch", "t", "--output=json", to]);
+    let record: serde_json::Value = serde_json::from_str(&fetched).expect("json");
+    assert_eq!(record["headers"], serde_json::json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
+}

@@ -230,6 +230,11 @@ impl Cluster {
     /// that the offsets have no gaps. First asks the broker where each partition ends. It must then
     /// show all records up to there.
     pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
+        self.records_from(id, 0)
+    }
+
+    /// Like `records`, but leaves out the records before an offset.
+    pub fn records_from(&self, id: u64, offset: u64) -> Vec<(u32, u64, String)> {
         let mut nc = self.nc(id);
         let cluster = wait_until("the end of every partition is known", || {
             let cluster = nc.listing("CLUSTER");
@@ -241,7 +246,7 @@ impl Cluster {
         for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
             let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
             let (partition, start, end) = (fields[0] as u32, fields[2], fields[3]);
-            all.extend(partition_records(&mut nc, partition, start, end));
+            all.extend(partition_records(&mut nc, partition, start.max(offset), end));
         }
         all
     }
