@@ -41,7 +41,8 @@ pub struct ClientConfig {
     pub request_timeout: Duration,
     /// The maximum length of a line that the brokers accept, in bytes without its newline.
     pub line_bytes_max: usize,
-    /// Whether the client asks for the headers of records. Older brokers have none.
+    /// Whether the client asks for the headers of records. A broker whose release does not support headers sends the
+    /// records without them.
     pub shows_headers: bool,
 }
 

@@ -25,10 +25,10 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// them, if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// How long outdated events from the container engine are ignored. If the engine does not report an event in time, the
-/// producer derives the event from the container's state. Events of the engine with an earlier time are then outdated,
-/// because they are already reported. The period is limited, and measured with the monotonic clock, because new events
-/// would otherwise seem old for a long time after the wall clock was set back.
+/// If the engine does not report an event in time, the producer derives the event from the container's state. For this
+/// number of microseconds afterwards, it ignores events of the engine that are older than the derived one, so that
+/// nothing is reported twice. Without this limit, setting the clock back would hide new events. The period is measured
+/// with the monotonic clock.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container may reach its limit within a second.
