@@ -18,12 +18,12 @@ use super::container::{Container, Host};
 use super::record::{Key, Payload, Subject};
 use crate::watchers::{SILENT_MS, Watcher};
 
-/// The number of hosts that are always kept. Once there are twice as many hosts, all others are dropped. The number
+/// The number of hosts that remain when the list is shortened. It is shortened when it has twice as many. The number
 /// suits a cluster that one person looks after.
 const HOSTS_MAX: usize = 256;
 
-/// The number of containers that are always kept. Once there are twice as many containers, all others are dropped. A
-/// container with all its values of five minutes takes about 30 KiB.
+/// The number of containers that remain when the list is shortened. It is shortened when it has twice as many. Running
+/// and recently seen containers are preferred. A container with its values of five minutes takes about 30 KiB.
 const CONTAINERS_MAX: usize = 2000;
 
 /// The maximum number of alerts.

@@ -90,8 +90,8 @@ impl AckLines {
 /// The offset and the partition of a record, as text in which the offset can be increased.
 #[derive(Debug, Clone)]
 struct PositionText {
-    /// `|offset|partition` and the byte after it. The text begins at `start` and ends at `end`. The offset ends at
-    /// [`OFFSET_END`].
+    /// `text[start..end]` is `|offset|partition`, followed by one separator byte. The digits of the record's offset
+    /// always end at the index [`OFFSET_END`], so a longer number grows to the left.
     text: [u8; PLACE_BYTES],
     start: usize,
     end: usize,

@@ -158,8 +158,8 @@ impl Machine for RecordMachine {
         Ok(())
     }
 
-    /// The broker that receives the snapshot counts the topics itself, from `start` on. So the snapshot holds no
-    /// topics.
+    /// The snapshot holds no list of topics. The broker that receives it builds its own list, with the number of
+    /// records of each topic, while it applies the records from `start` on.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         Some(self.save(SavedTopics::default(), start))
     }

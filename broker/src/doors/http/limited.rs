@@ -1,10 +1,10 @@
 //! Limits the number of HTTP connections, and how long each may last.
 //!
-//! When there are too many connections, a new one replaces one that waits for its client ([`Places`]). Such a
-//! connection has no request, its request arrives slowly, or its client does not read the reply. Requests that may take
-//! long have a further limit for each kind of request ([`wait_turn`]). The sum of these limits is lower than the limit
-//! on connections, so other requests are always accepted, above all health checks. Event streams have a limit of their
-//! own, and do not count towards [`REQUESTS_MAX`].
+//! At most [`REQUESTS_MAX`] connections are open. Event streams are counted separately. When the limit is reached, a
+//! new connection replaces one whose client is idle, sends slowly or does not read its reply ([`Places`]).
+//!
+//! Only a few slow requests of each kind run at the same time ([`wait_turn`]). Together they cannot use all
+//! connections, so health checks are always answered.
 //!
 //! No connection lasts longer than [`CONNECTION_MAX`], whatever happens on it. For a stream, this time starts again
 //! with each byte that the client reads.
