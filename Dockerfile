@@ -120,6 +120,7 @@ FROM runtime AS aklight
 ENV AKLIGHT_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070
-HEALTHCHECK --interval=30s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
+# Docker takes about 35 ms of processor time to start a check. That is as much as AKLight takes in four seconds.
+HEALTHCHECK --interval=60s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
 ENTRYPOINT ["aklight"]
 CMD ["serve"]

@@ -40,6 +40,8 @@ pub struct NetworkReader {
     root: Root,
     dev: &'static str,
     is_machine: bool,
+    /// Whether each interface of the machine belongs to a device.
+    has_device: HashMap<String, bool>,
     counters: Counters<{ FIELDS.len() }>,
 }
 
@@ -48,7 +50,13 @@ impl NetworkReader {
     #[must_use]
     pub fn new(root: Root, groups: &Groups) -> Self {
         let dev = if root.host_name().is_some() { DEV_OF_HOST } else { DEV };
-        Self { root, dev, is_machine: !groups.container, counters: Counters::new() }
+        Self {
+            root,
+            dev,
+            is_machine: !groups.container,
+            has_device: HashMap::new(),
+            counters: Counters::new(),
+        }
     }
 
     /// Returns a sample of the traffic since the last reading, or `None` at the first reading.
@@ -58,15 +66,25 @@ impl NetworkReader {
     pub fn read(&mut self, now: Moment) -> Result<Option<Sample>, ReadError> {
         let mut interfaces = parse(&self.root.read(self.dev)?);
         if self.is_machine {
-            let has_device =
-                |name: &str| self.root.has(&Path::new(INTERFACES).join(name).join("device"));
-            // Some virtual machines have no interface with a device. All of their interfaces count.
-            if interfaces.keys().any(|name| has_device(name)) {
-                interfaces.retain(|name, _| has_device(name));
-            }
+            self.keep_devices(&mut interfaces);
         }
         let Some(rates) = self.counters.update(now, interfaces) else { return Ok(None) };
         Ok(Some(sample(now, rates)))
+    }
+
+    /// Removes the interfaces without a device. Each container adds such an interface to the machine, so the devices
+    /// are looked up only when the list of interfaces has changed.
+    fn keep_devices(&mut self, interfaces: &mut Interfaces) {
+        let is_same = interfaces.len() == self.has_device.len()
+            && interfaces.keys().all(|name| self.has_device.contains_key(name));
+        if !is_same {
+            let look_up = |name| self.root.has(&Path::new(INTERFACES).join(name).join("device"));
+            self.has_device = interfaces.keys().map(|name| (name.clone(), look_up(name))).collect();
+        }
+        // Some virtual machines have no interface with a device. All of their interfaces count.
+        if self.has_device.values().any(|has| *has) {
+            interfaces.retain(|name, _| self.has_device.get(name) == Some(&true));
+        }
     }
 }
 
@@ -153,6 +171,13 @@ mod tests {
         assert_eq!(reader.read(at(0)).expect("read"), None);
         tree.put("/proc/1/net/dev", &dev((3000, 500), (9000, 500)));
         assert_eq!(reader.read(at(1)).expect("read").expect("a sample").value(), 2500.0);
+
+        // A network adapter is plugged in, and the interface of a container is removed.
+        tree.put("/sys/class/net/usb0/device/uevent", "");
+        tree.put("/proc/1/net/dev", &dev((3000, 500), (0, 0)).replace("eth1", "usb0"));
+        reader.read(at(2)).expect("read");
+        tree.put("/proc/1/net/dev", &dev((3000, 500), (70, 0)).replace("eth1", "usb0"));
+        assert_eq!(reader.read(at(3)).expect("read").expect("a sample").value(), 70.0);
     }
 
     #[test]
