@@ -2,6 +2,7 @@
 //! simulation does the same with the line door.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_broker::config::{HttpConfig, MetricNames};
 use aklight_broker::doors::http::{self, HttpDoor};
@@ -12,6 +13,7 @@ use aklight_common::clock::SystemClock;
 use aklight_store::{Door, Faults, Opened, Telemetry};
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
@@ -28,7 +30,9 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
     client.read_exact(&mut status).await.expect("an answer");
     assert_eq!(&status, b"HTTP/1.1 200");
     stopping.cancel();
-    served.await.expect("no panic").expect("the idle connection is closed without an error");
+    // The deadline is shorter than the minute after which every connection is closed.
+    let ended = timeout(Duration::from_secs(30), served).await.expect("the connection is closed");
+    ended.expect("no panic").expect("no error");
 }
 
 #[tokio::test]
