@@ -24,13 +24,17 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
     if !store.sessions.is_registered(id).await? {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
     }
-    if store.sessions.is_connected(id) || is_connected_elsewhere(store, id).await {
+    if is_connected(store, id).await {
         return Err(StoreError::Refused(format!(
             "the consumer '{id}' is connected: stop it first"
         )));
     }
     // This comes last, because a refused request must not prevent a return to the previous release.
     raise(store, LEVEL_FORGET).await?;
+    delete(store, id).await
+}
+
+async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     store.sessions.write(&MetaCommand::Forget { consumer: id.to_owned() }).await?;
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
@@ -44,8 +48,12 @@ pub async fn expire_consumers(store: Arc<Store>) {
         loop {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
-            let (_, monotonic_us) = store.stamp.own_us();
-            let expired = overdue.expired(sessions.overdue(), monotonic_us, expiry.grace());
+            let consumers = sessions.overdue();
+            // Without a majority no consumer can register, so the grace periods do not advance.
+            if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
+                continue;
+            }
+            let expired = overdue.expired(consumers, expiry.check_every(), expiry.grace());
             if matches!(sessions.group().role(), Role::Leads(_))
                 && let Err(error) = forget_expired(&store, expired).await
             {
@@ -60,25 +68,20 @@ async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<()
     for (id, heard_us) in expired {
         // If the cluster cannot write the command yet, the remaining consumers need not be tried.
         raise(store, LEVEL_FORGET).await?;
-        // The consumer may have come back while others were deleted.
-        if store.sessions.metadata().heard_us(&id) != Some(heard_us) {
-            continue;
-        }
-        match forget_consumer(store, &id).await {
-            Ok(done) => {
-                let text =
-                    format!("{done}: it was not connected for longer than --consumer-expiry");
-                store.events.info("expiry", text);
-            }
-            Err(StoreError::Refused(_) | StoreError::NoConsumer(_)) => {}
-            Err(error) => return Err(error),
+        // The time is compared last, because the consumer may come back while other brokers are asked.
+        if !is_connected(store, &id).await
+            && store.sessions.metadata().heard_us(&id) == Some(heard_us)
+        {
+            let done = delete(store, &id).await?;
+            let text = format!("{done}: it was not connected for longer than --consumer-expiry");
+            store.events.info("expiry", text);
         }
     }
     Ok(())
 }
 
-/// Returns whether the consumer is connected to another broker that replies.
-async fn is_connected_elsewhere(store: &Store, id: &str) -> bool {
+/// Returns whether the consumer is connected to this broker, or to another one that replies.
+async fn is_connected(store: &Store, id: &str) -> bool {
     let ask = |broker| {
         let body = Bytes::copy_from_slice(id.as_bytes());
         store.peers.call(broker, GroupId::Metadata, Kind::Status, body, ANSWER_WAIT)
@@ -86,5 +89,5 @@ async fn is_connected_elsewhere(store: &Store, id: &str) -> bool {
     let answers = join_all(store.peers.others().into_iter().map(|peer| ask(peer.id))).await;
     let said =
         answers.into_iter().flatten().filter_map(|body| from_json::<BrokerStatus>(&body).ok());
-    said.into_iter().any(|status| status.has_consumer)
+    said.into_iter().any(|status| status.has_consumer) || store.sessions.is_connected(id)
 }

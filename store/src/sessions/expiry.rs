@@ -2,8 +2,8 @@
 //!
 //! A consumer is *overdue* when the clock says that it was last connected longer ago than the expiry time. That alone
 //! is no reason to delete its positions: the brokers may have been switched off for a month, or their clock may be
-//! wrong. So a consumer has *expired* only when it stays overdue for a grace period. The grace period is measured with
-//! the monotonic clock while the broker runs, and begins again after a restart.
+//! wrong. So a consumer has *expired* only when it stays overdue for a grace period. The grace period does not depend
+//! on the clock. It passes only while the cluster has a majority, and begins again when the broker restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,28 +41,28 @@ impl Expiry {
     }
 }
 
-/// The overdue consumers, and the monotonic time in microseconds at which this broker first found each of them overdue.
-/// The key includes the time of the consumer's last connection, so a new connection ends the grace period.
+/// The overdue consumers, and how much of the grace period of each has passed. The key includes the time of the
+/// consumer's last connection, so a new connection ends the grace period.
 #[derive(Debug, Default)]
-pub struct Overdue(BTreeMap<(String, u64), u64>);
+pub struct Overdue(BTreeMap<(String, u64), Duration>);
 
 impl Overdue {
-    /// Takes the consumers that are overdue now, each with the time of its last connection. Returns those whose grace
-    /// period is over.
+    /// Takes the consumers that are overdue now, each with the time of its last connection. `passed` is the time since
+    /// the previous check. Returns the consumers whose grace period is over.
     pub fn expired(
         &mut self,
         overdue: Vec<(String, u64)>,
-        monotonic_us: u64,
+        passed: Duration,
         grace: Duration,
     ) -> Vec<(String, u64)> {
         let before = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
         for consumer in overdue {
-            let since_us = before.get(&consumer).copied().unwrap_or(monotonic_us);
-            if Duration::from_micros(monotonic_us.saturating_sub(since_us)) >= grace {
+            let waited = before.get(&consumer).map_or(Duration::ZERO, |waited| *waited + passed);
+            if waited >= grace {
                 expired.push(consumer.clone());
             }
-            self.0.insert(consumer, since_us);
+            self.0.insert(consumer, waited);
         }
         expired
     }
@@ -72,16 +72,15 @@ impl Overdue {
 mod tests {
     use super::*;
 
-    const HOUR_US: u64 = 3_600_000_000;
-
     /// Checks a consumer at each of these hours. It is overdue where the time of its last connection is given. Returns
     /// the first hour at which it has expired.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
-        let mut overdue = Overdue::default();
+        let (mut overdue, mut previous) = (Overdue::default(), 0);
         let expired = checks.iter().find(|(hour, heard_us)| {
             let consumers = heard_us.iter().map(|heard_us| ("c".to_owned(), *heard_us)).collect();
-            !overdue.expired(consumers, hour * HOUR_US, grace).is_empty()
+            let passed = Duration::from_hours(hour - std::mem::replace(&mut previous, *hour));
+            !overdue.expired(consumers, passed, grace).is_empty()
         });
         expired.map(|(hour, _)| *hour)
     }
