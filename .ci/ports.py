@@ -1,12 +1,14 @@
-"""Finds free ports on loopback, for the programs that the scripts start."""
+"""Reserves ports on loopback, for the programs that the scripts start. common/src/ports.rs explains how."""
 import socket
+
+# The sockets hold their ports until the script ends.
+_held = []
 
 
 def free_ports(count):
     sockets = [socket.socket() for _ in range(count)]
     for s in sockets:
         s.bind(("127.0.0.1", 0))
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports
+        s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    _held.extend(sockets)
+    return [s.getsockname()[1] for s in sockets]

@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use tempfile::TempDir;
 
 use crate::peers::aklight::{Aklight, without_own_settings};
 use crate::peers::{Safety, Way as _};
+use crate::port::Port;
 use crate::programs::on_path;
 use crate::server::{Fleet, spawn};
 use crate::usage::{disk_bytes, tree};
@@ -79,6 +80,7 @@ impl Agent {
         let program = self.program().context("its program is not installed")?;
         let dir = TempDir::with_prefix("aklight-bench-agent-").context("creating a folder")?;
         let mut command = Command::new(program);
+        let port = Port::reserve()?;
         let output = match self {
             Self::Producer(aklight) => {
                 let broker = Fleet::start(aklight, Safety::Synced, false, 1)?;
@@ -95,17 +97,14 @@ impl Agent {
                 Output::Folder(dir.path().join("csv"))
             }
             Self::NodeExporter => {
-                // The listener is closed at the end of this block, so that the agent can use its port. If another
-                // process takes the port first, the agent ends with an error.
-                let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-                let address = listener.local_addr()?;
+                let address = port.address;
                 command.arg(format!("--web.listen-address={address}"));
                 Output::Asked(Asking::start(address))
             }
         };
         let log = File::create(dir.path().join("agent.log"))?;
         let child = spawn(command, log).with_context(|| format!("starting {}", self.name()))?;
-        Ok(Running { child, output, dir })
+        Ok(Running { child, output, dir, _port: port })
     }
 }
 
@@ -125,6 +124,7 @@ pub struct Running<'a> {
     child: Child,
     output: Output<'a>,
     dir: TempDir,
+    _port: Port,
 }
 
 /// Where an agent's measurements go.

@@ -16,6 +16,7 @@ pub mod load;
 pub mod order;
 pub mod peers;
 pub mod plan;
+pub mod port;
 pub mod programs;
 pub mod receive;
 pub mod report;

@@ -1,10 +1,10 @@
 //! The servers that are measured: child processes on the loopback interface, each in a folder of its own.
 //!
-//! A server listens on a port that the system reports as free. It counts as started when it answers its first request.
-//! To end a server, the bench sends a signal to its process id. If the bench dies, the kernel kills its servers.
+//! A server listens on a reserved port. It counts as started when it answers its first request. To end a server, the
+//! bench sends a signal to its process id. If the bench dies, the kernel kills its servers.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -19,6 +19,7 @@ use tempfile::TempDir;
 
 use crate::clock::{now_ns, seconds_since};
 use crate::peers::{Member, Safety, Setup, Way};
+use crate::port::Port;
 use crate::usage::{Cpu, Memory, disk_bytes};
 use crate::wire::Wire;
 
@@ -44,6 +45,7 @@ pub struct Fleet<'a> {
     dir: TempDir,
     members: Vec<Member>,
     children: Vec<Option<Child>>,
+    _ports: Vec<Port>,
 }
 
 impl<'a> Fleet<'a> {
@@ -61,11 +63,22 @@ impl<'a> Fleet<'a> {
             .program()
             .with_context(|| format!("{}: its server is not installed", way.name()))?;
         let dir = TempDir::with_prefix("aklight-bench-").context("creating a folder")?;
-        let members = free_members(count)?;
+        let ports = (0..2 * count).map(|_| Port::reserve()).collect::<Result<Vec<_>, _>>()?;
+        let member = |pair: &[Port]| Member { clients: pair[0].address, peers: pair[1].address };
+        let members = ports.chunks(2).map(member).collect();
         let children = (0..count).map(|_| None).collect();
         let started_seconds = 0.0;
-        let mut fleet =
-            Self { way, program, safety, is_prompt, started_seconds, dir, members, children };
+        let mut fleet = Self {
+            way,
+            program,
+            safety,
+            is_prompt,
+            started_seconds,
+            dir,
+            members,
+            children,
+            _ports: ports,
+        };
         let begin_ns = now_ns();
         for number in 0..count {
             fleet.spawn(number)?;
@@ -222,18 +235,4 @@ pub fn spawn(mut command: Command, log: File) -> std::io::Result<Child> {
         command.pre_exec(|| set_pdeathsig(Signal::SIGKILL).map_err(Into::into));
     }
     command.spawn()
-}
-
-/// Finds free ports for `count` servers. The ports are free again when this function returns. If another process takes
-/// one before the server does, the start of the server fails with a message that says so.
-fn free_members(count: usize) -> anyhow::Result<Vec<Member>> {
-    let listener = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let held = (0..count)
-        .map(|_| Ok((listener()?, listener()?)))
-        .collect::<std::io::Result<Vec<_>>>()
-        .context("looking for free ports")?;
-    let members = held.iter().map(|(clients, peers)| {
-        Ok(Member { clients: clients.local_addr()?, peers: peers.local_addr()? })
-    });
-    members.collect()
 }

@@ -3,13 +3,14 @@
 
 mod support;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use aklight_broker::{Broker, BrokerArgs};
 use aklight_common::client::{Client, ClientConfig, Message};
 use aklight_common::clock::{Clock, SharedClock, SystemClock};
+use aklight_common::ports;
 use aklight_store::Telemetry;
 use clap::Parser;
 use serde_json::json;
@@ -48,14 +49,9 @@ struct Running {
     http: SocketAddr,
 }
 
-fn free_address() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("it has one")
-}
-
 impl Running {
     fn start(folder: &Path, off_ms: i64) -> Self {
-        let (address, http) = (free_address(), free_address());
+        let [address, http] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
         let (listen, listen_http) = (address.to_string(), http.to_string());
         let folder = folder.to_str().expect("UTF-8");
         let flags = ["--data-dir", folder, "--listen", &listen, "--listen-http", &listen_http];

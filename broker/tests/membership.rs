@@ -3,7 +3,6 @@
 
 mod support;
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
@@ -119,7 +118,7 @@ fn a_copy_of_a_folder_does_not_join_beside_the_original() {
     let folder = copy.path().join("broker2");
     let copied = Command::new("cp").arg("-r").args([&cluster.data_dir(2), &folder]).status();
     assert!(copied.expect("cp is there").success());
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let free = aklight_common::ports::reserve(0).expect("a port");
     let peers = format!("1@{},2@{free},3@{}", cluster.peer(1), cluster.peer(3));
     let flags = ["--node-id", "2", "--peers", &peers];
     let (status, said) = BrokerProcess::spawn(&folder, &flags).wait_for_end();

@@ -102,8 +102,7 @@ fn ok(body: Value) -> Answer {
 
 /// Returns an address on which no server listens.
 fn nowhere() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    listener.local_addr().expect("an address").to_string()
+    aklight_common::ports::reserve(0).expect("a port").to_string()
 }
 
 fn failed(args: &[&str]) -> String {

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -52,8 +51,7 @@ fn check(args: &[&str], code: i32, says: &[&str]) {
 
 /// Returns an address on which no server listens now.
 fn nowhere() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    listener.local_addr().expect("an address").to_string()
+    aklight_common::ports::reserve(0).expect("a port").to_string()
 }
 
 #[test]

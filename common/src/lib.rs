@@ -16,6 +16,7 @@ pub mod matcher;
 pub mod metrics;
 pub mod partitioner;
 pub mod pattern;
+pub mod ports;
 pub mod private;
 pub mod record;
 pub mod settings;

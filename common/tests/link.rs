@@ -392,8 +392,8 @@ fn spooled_records_go_first_and_keep_their_sequences() {
 
 #[test]
 fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
-    // This port was free a moment ago, so it refuses connections.
-    let address = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
+    // No server listens on this port, so it refuses connections.
+    let address = aklight_common::ports::reserve(0).expect("a port");
     let clock = ManualClock::at(0);
     let mut config = ClientConfig::new(vec![address.to_string()], "p");
     config.backoff.first = Duration::from_millis(100);

@@ -4,7 +4,7 @@
 #[path = "support/mail.rs"]
 mod mail;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
@@ -338,8 +338,8 @@ async fn a_redirect_is_not_followed_and_says_what_to_set() {
 
 #[tokio::test]
 async fn an_address_that_holds_a_token_is_shown_to_nobody() {
-    // No server listens on this address any more.
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("it");
+    // No server listens on this address.
+    let gone = aklight_common::ports::reserve(0).expect("a port");
     let carrier = webhook(&format!("http://{gone}/geheim"), None);
     let notices = vec![notice(7, to_hook())];
     let events = send_all(carrier, hasty(), notices, false).await;
@@ -409,7 +409,7 @@ async fn a_mail_server_that_takes_connections_and_says_nothing_is_left_in_the_en
 
 #[tokio::test]
 async fn a_mail_server_that_is_not_there_is_given_up_in_the_end() {
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("it");
+    let gone = aklight_common::ports::reserve(0).expect("a port");
     let events = send_all(email(gone), hasty(), vec![notice(7, anna())], false).await;
     let [Event::Dead { reason, .. }] = &events[..] else { panic!("{events:?}") };
     assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");

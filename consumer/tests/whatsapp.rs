@@ -336,9 +336,8 @@ async fn the_circuit_opens_leaves_twilio_alone_and_closes_again() {
 
 #[tokio::test]
 async fn a_twilio_that_stays_away_is_given_up_in_the_end() {
-    // No server listens on this address any more.
-    let address =
-        std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("it");
+    // No server listens on this address.
+    let address = aklight_common::ports::reserve(0).expect("a port");
     let base_url = format!("http://{address}");
     let age_max = Duration::from_millis(200);
     let patience = Patience { age_max, breaker_failures: 100, ..patience() };

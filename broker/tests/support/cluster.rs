@@ -1,24 +1,22 @@
 //! Starts brokers as separate processes, which form a cluster because of `--peers`.
 //!
-//! The system chooses the ports. They are released before the brokers use them, because every
-//! broker must know the ports of all others when it starts. Another program may take a port in the
-//! meantime. Then a new cluster is tried on other ports, and a broker that is started again waits
-//! until its port is free.
+//! The system chooses the ports. They are reserved first, because every broker must know the ports
+//! of all others when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
+use aklight_common::ports;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{BrokerProcess, Nc, get, post, try_http, wait_for, wait_until};
 
-/// The texts that a broker logs when it serves clients, and when its port is in use.
+/// The text that a broker logs when it serves clients.
 const SERVES: &str = "serves clients on ";
-const TAKEN: &str = "another program has this port";
 
 /// Brokers that know each other. They are killed when this value is dropped.
 pub struct Cluster {
@@ -40,8 +38,9 @@ impl Cluster {
     /// the leader of each group.
     pub fn start(brokers: u64, flags: &[&str]) -> Self {
         let mut cluster = Self::planned(brokers, flags);
-        while !cluster.try_start() {
-            cluster = Self::planned(brokers, flags);
+        cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
+        for id in cluster.ids() {
+            cluster.process(id).wait_for_log(SERVES);
         }
         cluster.wait_until_ready();
         cluster
@@ -59,25 +58,12 @@ impl Cluster {
     /// Chooses ports for more brokers. Returns the address at which other brokers will reach the
     /// last one.
     pub fn plan(&mut self, ids: impl IntoIterator<Item = u64>) -> SocketAddr {
-        // All ports are held until the last one is chosen, so that none is chosen twice.
-        let mut held = Vec::new();
-        let mut free = || {
-            let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-            let address = listener.local_addr().expect("bound");
-            held.push(listener);
-            address
-        };
+        let free = || ports::reserve(0).expect("a port");
         for id in ids {
             let seat = Seat { client: free(), http: free(), peer: free(), process: None };
             self.seats.insert(id, seat);
         }
         self.seats.last_key_value().expect("a broker").1.peer
-    }
-
-    fn try_start(&mut self) -> bool {
-        let ids = self.ids();
-        ids.iter().for_each(|id| self.spawn(*id));
-        ids.iter().all(|id| !self.process(*id).first_of(&[SERVES, TAKEN]).contains(TAKEN))
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -113,10 +99,8 @@ impl Cluster {
 
     /// Starts a broker and waits until it serves clients.
     pub fn start_one(&mut self, id: u64) {
-        wait_for("its ports are free again", || {
-            self.spawn(id);
-            !self.process(id).first_of(&[SERVES, TAKEN]).contains(TAKEN)
-        });
+        self.spawn(id);
+        self.process(id).wait_for_log(SERVES);
     }
 
     pub fn process(&mut self, id: u64) -> &mut BrokerProcess {

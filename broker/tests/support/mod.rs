@@ -76,9 +76,20 @@ impl BrokerProcess {
         self.child.id()
     }
 
-    /// Waits for a line of the broker's log that contains `text`.
+    /// Waits for a line of the broker's log that contains `text`. The broker may have ended already.
     pub fn wait_for_log(&self, text: &str) -> String {
-        self.first_of(&[text])
+        let deadline = Instant::now() + PATIENCE;
+        let mut said = Vec::new();
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Ok(line) = self.log.recv_timeout(left) else {
+                panic!("{text:?} is not in the broker's log: {said:#?}");
+            };
+            if line.contains(text) {
+                return line;
+            }
+            said.push(line);
+        }
     }
 
     /// Waits until the broker has ended by itself. Returns its exit status, and the part of its log
@@ -87,23 +98,6 @@ impl BrokerProcess {
         let status = wait_until("the broker ends", || self.child.try_wait().expect("a child"));
         // The pipe of the log ends with the process.
         (status, self.log.iter().collect::<Vec<_>>().join("\n"))
-    }
-
-    /// Returns the next line of the broker's log that contains one of the texts. The broker may
-    /// have ended already.
-    pub fn first_of(&self, texts: &[&str]) -> String {
-        let deadline = Instant::now() + PATIENCE;
-        let mut said = Vec::new();
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let Ok(line) = self.log.recv_timeout(left) else {
-                panic!("none of {texts:?} in the broker's log: {said:#?}");
-            };
-            if texts.iter().any(|text| line.contains(text)) {
-                return line;
-            }
-            said.push(line);
-        }
     }
 
     pub fn kill(mut self) {

@@ -1,41 +1,27 @@
 //! Starts, kills and restarts the brokers of an `aklight chaos` run. Each is a process of this program on the loopback
 //! interface.
 //!
-//! Each broker has a folder for its data and a file for its output. The ports lie below the range that the system uses
-//! for outgoing connections. Otherwise, when a client connects to the port of a dead broker, the system could choose
-//! the same port for the client. The client would then be connected to itself, and the broker could not start again.
+//! Each broker has a folder for its data and a file for its output. Its ports are reserved, so that no other
+//! socket gets them while the broker is dead.
 //!
 //! Invariant: no broker outlives this process. A [`Broker`] that is dropped kills its process, and the kernel kills it
 //! if this process dies unexpectedly, even if the broker is paused.
 
 use std::fs::{self, File, OpenOptions};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
 use aklight_broker::config::HTTP_ABOVE;
-use aklight_common::BrokerId;
-use anyhow::{Context, bail};
+use aklight_common::{BrokerId, ports};
+use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rand::Rng;
-use rand::rngs::SmallRng;
 use tokio::time::{sleep, timeout};
 
 use crate::child;
-
-/// The distance from the port of the line protocol to the port for other brokers.
-const PEER_ABOVE: u16 = 90;
-
-/// The lowest port that is tried. Well-known services use ports below it.
-const PORT_MIN: u16 = 10_000;
-
-/// The first port for outgoing connections, if the system does not report it.
-const OUTGOING_DEFAULT: u16 = 32_768;
-
-/// The maximum number of ports that are tried.
-const PORT_TRIES_MAX: usize = 1_000;
 
 /// The size of a log segment, which is the smallest size that brokers accept. Many segments are then closed and opened
 /// within minutes. Each new segment needs disk space, so a broker soon notices that its disk is full.
@@ -71,18 +57,20 @@ pub struct Broker {
 ///
 /// # Errors
 /// When there are not enough free ports, or a folder cannot be created.
-pub fn prepare(dir: &Path, count: usize, rng: &mut SmallRng) -> anyhow::Result<Vec<Broker>> {
-    let ports = ports(count, rng)?;
-    let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<Broker>> {
+    let peer_addresses: io::Result<Vec<_>> = (0..count).map(|_| ports::reserve(0)).collect();
+    let peer_addresses = peer_addresses.context("no port is free")?;
     let peers: Vec<String> =
-        (1..).zip(&ports).map(|(id, port)| format!("{id}@{}", local(port + PEER_ABOVE))).collect();
+        (1..).zip(&peer_addresses).map(|(id, peer)| format!("{id}@{peer}")).collect();
     let mut brokers = Vec::new();
-    for (id, port) in (1_u64..).zip(&ports) {
+    for (id, peer) in (1_u64..).zip(&peer_addresses) {
         let home = dir.join(format!("broker{id}"));
         fs::create_dir_all(&home)
             .with_context(|| format!("{} cannot be created", home.display()))?;
         let data = home.join("data");
-        let (line, http) = (local(*port), local(*port + HTTP_ABOVE));
+        let port = ports::reserve_with(&[HTTP_ABOVE]).context("no port is free")?;
+        let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let (line, http) = (local(port), local(port + HTTP_ABOVE));
         let mut args = vec![
             "broker".to_owned(),
             format!("--node-id={id}"),
@@ -92,7 +80,7 @@ pub fn prepare(dir: &Path, count: usize, rng: &mut SmallRng) -> anyhow::Result<V
             format!("--segment-bytes={SEGMENT_BYTES}"),
         ];
         if count > 1 {
-            args.push(format!("--listen-peer={}", local(*port + PEER_ABOVE)));
+            args.push(format!("--listen-peer={peer}"));
             args.push(format!("--peers={}", peers.join(",")));
             args.push("--allow-faults".to_owned());
         }
@@ -102,33 +90,6 @@ pub fn prepare(dir: &Path, count: usize, rng: &mut SmallRng) -> anyhow::Result<V
         brokers.push(Broker { id, home, data, line, http, said, args, child, is_ending });
     }
     Ok(brokers)
-}
-
-/// Returns free ports below the range for outgoing connections. The ports that the same broker uses for HTTP and for
-/// other brokers are free as well.
-fn ports(count: usize, rng: &mut SmallRng) -> anyhow::Result<Vec<u16>> {
-    let outgoing = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
-        .ok()
-        .and_then(|range| range.split_whitespace().next()?.parse().ok())
-        .unwrap_or(OUTGOING_DEFAULT);
-    let highest = outgoing.saturating_sub(PEER_ABOVE).max(PORT_MIN + 1);
-    let mut held: Vec<(u16, [TcpListener; 3])> = Vec::new();
-    for _ in 0..PORT_TRIES_MAX {
-        if held.len() == count {
-            break;
-        }
-        let port = rng.random_range(PORT_MIN..highest);
-        let listen = |above| TcpListener::bind((Ipv4Addr::LOCALHOST, port + above)).ok();
-        if let (Some(line), Some(http), Some(peer)) =
-            (listen(0), listen(HTTP_ABOVE), listen(PEER_ABOVE))
-        {
-            held.push((port, [line, http, peer]));
-        }
-    }
-    if held.len() < count {
-        bail!("fewer than {count} ports from {PORT_MIN} to {highest} are free");
-    }
-    Ok(held.into_iter().map(|(port, _)| port).collect())
 }
 
 impl Broker {

@@ -166,8 +166,8 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let dir = dir.canonicalize()?;
     let (count, seed) = (usize::from(args.brokers), chaos.seed);
     chaos.story.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
-    let mut rng = SmallRng::seed_from_u64(seed);
-    let brokers = brokers::prepare(&dir, count, &mut rng)?;
+    let rng = SmallRng::seed_from_u64(seed);
+    let brokers = brokers::prepare(&dir, count)?;
     let small = small_disk(chaos, &brokers);
     let (http, clock, story) = (Http::new()?, chaos.clock.clone(), chaos.story.clone());
     let mut nemesis = Nemesis::new(brokers, small, http, clock, story, rng);

@@ -3,12 +3,11 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use aklight_common::ports;
 use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -27,24 +26,11 @@ pub fn aklight(args: &[&str]) -> Command {
     command
 }
 
-/// Returns the first of several consecutive free ports, one for each broker. The ports for HTTP (70
-/// above) and for other brokers (90 above) are free too. All ports are below those that the system
-/// uses for outgoing connections. Otherwise, a client that connects to a stopped broker could be
-/// given that broker's port.
+/// Reserves consecutive ports, one for each broker, and returns the first. The ports for HTTP (70
+/// above) and for other brokers (90 above) are reserved too.
 pub fn free_ports(brokers: u16) -> u16 {
-    const FIRST: u32 = 10_000;
-    const COUNT: u32 = 20_000;
-    let from = std::process::id().wrapping_mul(211);
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let all_free = |port: &u16| {
-        (0..brokers).all(|n| [0, 70, 90].into_iter().all(|step| free(port + n + step)))
-    };
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    (0..COUNT)
-        .map(|_| FIRST + from.wrapping_add(TAKEN.fetch_add(7, Ordering::Relaxed)) % COUNT)
-        .filter_map(|port| u16::try_from(port).ok())
-        .find(all_free)
-        .expect("free ports")
+    let above: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
+    ports::reserve_with(&above).expect("free ports")
 }
 
 /// Returns a free port for one broker.

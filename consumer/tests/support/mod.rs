@@ -110,8 +110,8 @@ impl FakeBroker {
 
     /// Returns a fake broker that no longer runs, so that no connection to it succeeds.
     pub fn gone() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        Self { address: listener.local_addr().expect("an address"), shared: Arc::default() }
+        let address = aklight_common::ports::reserve(0).expect("a port");
+        Self { address, shared: Arc::default() }
     }
 
     pub fn log(&self) -> MutexGuard<'_, Log> {

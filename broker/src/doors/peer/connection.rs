@@ -250,9 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_who_wait_for_a_connection_are_told_the_same() {
-        let closed = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = closed.local_addr().expect("bound").to_string();
-        drop(closed);
+        let address = aklight_common::ports::reserve(0).expect("a port").to_string();
         let connection = Connection::new(&address);
         let (one, two) = tokio::join!(connection.made.clone(), connection.made.clone());
         let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));

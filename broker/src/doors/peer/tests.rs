@@ -114,7 +114,7 @@ struct Broker {
 
 impl Broker {
     async fn start() -> Self {
-        Self::start_at("127.0.0.1:0".parse().expect("an address")).await
+        Self::start_at(aklight_common::ports::reserve(0).expect("a port")).await
     }
 
     async fn start_at(address: SocketAddr) -> Self {

@@ -69,8 +69,9 @@ impl FakeBroker {
             silent_from: AtomicUsize::new(usize::MAX),
             stopping: AtomicBool::new(false),
         });
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address");
+        // The port is reserved, so that it is still free when the broker restarts.
+        let address = aklight_common::ports::reserve(0).expect("a port");
+        let listener = TcpListener::bind(address).expect("the reserved port");
         let mut broker = Self { address, shared, accepting: None };
         broker.accept_on(listener);
         broker

@@ -1,0 +1,35 @@
+//! Ports on the loopback interface for the servers and agents that the bench starts.
+//!
+//! A port is held by a socket that is bound but does not listen. Linux then gives it to no other socket that asks for
+//! any port, not even while its server is killed. A server that sets `SO_REUSEADDR` can still listen on it (see
+//! `socket(7)`), and all measured programs set this option.
+
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+use anyhow::Context as _;
+use nix::sys::socket::sockopt::ReuseAddr;
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket,
+};
+
+/// A port that is reserved until this value is dropped.
+pub struct Port {
+    /// The address on which a server may listen.
+    pub address: SocketAddr,
+    _socket: OwnedFd,
+}
+
+impl Port {
+    /// Reserves a port that the system chooses.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn reserve() -> anyhow::Result<Self> {
+        let held = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+        bind(held.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).context("reserving a port")?;
+        setsockopt(&held, ReuseAddr, &true)?;
+        let address: SockaddrIn = getsockname(held.as_raw_fd())?;
+        Ok(Self { address: SocketAddr::V4(address.into()), _socket: held })
+    }
+}

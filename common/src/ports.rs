@@ -1,0 +1,63 @@
+//! Reserves ports on loopback for servers that are started later, or more than once: by tests and `aklight chaos`.
+//!
+//! A port that was free a moment ago may be given to another socket before the server opens it, or while the server
+//! restarts. A reserved port is held by a socket that is bound but does not listen. Linux then gives the port to no
+//! socket that asks for any port, and refuses connections to it. A server that sets `SO_REUSEADDR` can still listen on
+//! it (see `socket(7)`). The broker sets this option, and so do the listeners of `std` and tokio.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use socket2::{Domain, Socket, Type};
+
+/// How often [`reserve_with`] tries. An attempt fails only if one of a few ports is in use, so one or two are usual.
+const ATTEMPTS_MAX: usize = 100;
+
+/// Reserves a port of 127.0.0.1 until this process ends, and returns its address. For port 0 the system chooses one.
+///
+/// # Errors
+/// When the port is in use or reserved, by this process or another one.
+pub fn reserve(port: u16) -> io::Result<SocketAddr> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
+    // If the option were set before the socket is bound, two callers could reserve the same port.
+    socket.set_reuse_address(true)?;
+    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    std::mem::forget(socket);
+    Ok(address)
+}
+
+/// Reserves a port that the system chooses, and the ports at the given distances above it. Returns the first port.
+///
+/// # Errors
+/// When no such ports were found in many attempts.
+pub fn reserve_with(above: &[u16]) -> io::Result<u16> {
+    for _ in 0..ATTEMPTS_MAX {
+        let first = reserve(0)?.port();
+        let mut others = above.iter().map(|distance| first.checked_add(*distance));
+        if others.all(|port| port.is_some_and(|port| reserve(port).is_ok())) {
+            return Ok(first);
+        }
+    }
+    Err(io::ErrorKind::AddrInUse.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn a_reserved_port_is_open_to_a_server_and_stays_reserved_after_it() {
+        let address = reserve(0).expect("a port");
+        let refused = TcpStream::connect(address).expect_err("no server listens");
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        for _ in 0..2 {
+            let taken = reserve(address.port()).expect_err("the port is reserved");
+            assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
+            let _server = TcpListener::bind(address).expect("a server may listen");
+            TcpStream::connect(address).expect("connected");
+        }
+    }
+}
