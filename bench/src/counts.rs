@@ -127,7 +127,7 @@ impl Stage<'_> {
         let spent = |tool| -> anyhow::Result<f64> {
             let once = self.total(work, side, tool, 1)?;
             let twice = self.total(work, side, tool, 2)?;
-            // If a record costs nothing, the run with fewer records may by chance have the higher count.
+            // If a record costs nothing, `once` may by chance be higher than `twice`, so the subtraction saturates.
             Ok(float(twice.saturating_sub(once)) / float(self.records))
         };
         let (instructions, allocations) = (spent(Tool::Instructions)?, spent(Tool::Allocations)?);

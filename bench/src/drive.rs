@@ -71,12 +71,12 @@ impl Sender {
         Ok(Self { wire, publisher, due: 0, sent: 0, acknowledged: 0, filling: true })
     }
 
-    /// Returns the socket and the events to wait for.
+    /// Returns the socket and the `poll` events to wait for on it.
     pub fn poll_fd(&self) -> PollFd<'_> {
         self.wire.poll_fd()
     }
 
-    /// Whether enough bytes for a full write are buffered.
+    /// Whether the output buffer holds enough bytes for one full-sized write to the socket.
     pub fn has_a_write(&self) -> bool {
         self.wire.unsent() >= WRITE_BYTES
     }
@@ -228,7 +228,7 @@ pub fn pipelined(
 /// Creates a histogram of nanoseconds with a precision of three digits.
 ///
 /// # Errors
-/// Never with these bounds.
+/// Never, because the fixed bounds of the histogram are valid.
 pub fn histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1_000, 120_000_000_000, 3)?)
 }

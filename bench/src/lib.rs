@@ -3,9 +3,9 @@
 //! In each round, all systems do the same work one after the other. Results are compared as ratios within a round
 //! (`plan`, `stats`), because the speed of a shared machine drifts by 15 % from minute to minute.
 //!
-//! `peers` holds a small driver for each system, `drive` the load generator, and `server` the processes that are
-//! measured. `work` holds the measurements, each of which is a row of the report. `report` writes the report. `counts`
-//! measures what a clock cannot show: instructions and allocations, counted under `valgrind`.
+//! The module `peers` holds a small driver for each system. `drive` is the load generator, and `server` runs the
+//! processes that are measured. `work` holds the measurements, each of which is a row of the report. `report` writes
+//! the report. `counts` measures what a clock cannot show: instructions and allocations, counted under `valgrind`.
 
 pub mod agents;
 pub mod clock;

@@ -159,8 +159,8 @@ struct CountArgs {
     aklight: Option<PathBuf>,
 }
 
-/// The number of records whose cost is counted. They take a second or two under valgrind, and are enough to show a
-/// thousandth of an allocation a record.
+/// The number of records whose cost is counted. They take a second or two under valgrind, and are enough to measure
+/// a cost as small as 0.001 allocations per record.
 const COUNTED_RECORDS: u64 = 100_000;
 
 fn main() -> anyhow::Result<()> {

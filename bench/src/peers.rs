@@ -19,7 +19,7 @@ pub mod nats;
 pub mod redis;
 mod resp;
 
-/// The numbers of the records that one connection sends: `first`, `first + step`, `first + 2 step`, …
+/// The part of the load that one connection sends: the records numbered `first`, `first + step`, `first + 2 step`, …
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Share {
     /// The number of the first record that the connection sends.
@@ -93,7 +93,7 @@ pub struct Found<'a> {
 }
 
 impl<'a> Found<'a> {
-    /// Creates a record of a peer that does not say where the record is stored.
+    /// Creates a received record with only a payload, for servers that do not report where a record is stored.
     pub fn bare(payload: &'a [u8]) -> Self {
         Self { payload, head: &[] }
     }
@@ -104,11 +104,11 @@ pub trait Feed {
     /// Appends the first bytes that a client sends on a connection.
     fn begin(&mut self, out: &mut Vec<u8>);
 
-    /// Whether the server has accepted the first bytes of the connection, so that the connection misses no later
+    /// Whether the server has accepted the client's opening request. From then on, the connection misses no new
     /// record.
     fn is_ready(&self) -> bool;
 
-    /// Whether all stored records were received, if the peer's answers show it.
+    /// Whether all stored records have been received. Always false if the server's answers do not mark the end.
     fn is_over(&self) -> bool {
         false
     }
@@ -176,7 +176,7 @@ pub struct Member {
 
 /// One way to use one of the measured systems, such as Redis with one stream for all topics.
 pub trait Way: Sync {
-    /// Returns the name of this way of use in reports, which begins with the name of the system: `redis streams`.
+    /// Returns the name that reports use for this configuration. It begins with the system's name: `redis streams`.
     fn name(&self) -> &'static str;
 
     /// Whether records are stored, so that a reader may connect after they were sent.
@@ -228,7 +228,7 @@ pub trait Way: Sync {
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>>;
 }
 
-/// Returns every way to use each of the measured systems, AKLight first, even if the program of a system is missing.
+/// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
 pub fn all(aklight: &Path) -> Vec<Box<dyn Way>> {
     let own = |kind| aklight::Aklight { kind, ..aklight::Aklight::new(aklight) };
     vec![

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-/// Returns the path of a program on `PATH`, or in the folders for programs that only root starts.
+/// Returns the path of a program. Searches `PATH` and the folders for system administration programs (`sbin`).
 pub fn on_path(name: &str) -> Option<PathBuf> {
     split_paths(&var_os("PATH").unwrap_or_default())
         .chain([PathBuf::from("/usr/sbin"), PathBuf::from("/usr/local/sbin")])

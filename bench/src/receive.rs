@@ -38,7 +38,7 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// Returns the socket and the events to wait for.
+    /// Returns the socket and the `poll` events to wait for on it.
     pub fn poll_fd(&self) -> PollFd<'_> {
         self.wire.poll_fd()
     }
@@ -67,7 +67,8 @@ impl Receiver {
         Ok(came)
     }
 
-    /// Reads until all stored records have been received. The peer's answers must show when that is.
+    /// Reads until all stored records have been received. Works only if the server's answers mark the end of the
+    /// records.
     ///
     /// # Errors
     /// When the peer refuses something or falls silent.

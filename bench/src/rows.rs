@@ -43,7 +43,7 @@ pub enum Work {
 
 /// A goal for one of AKLight's figures.
 pub struct Goal {
-    /// The name of the AKLight system that the goal applies to.
+    /// The name of the AKLight configuration that the goal applies to.
     pub system: &'static str,
     /// The name of the figure.
     pub measure: &'static str,
@@ -54,7 +54,7 @@ pub struct Goal {
 /// The value of a goal: a minimum if more is better, and a maximum if less is better.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Target {
-    /// A multiple of the figure of the best peer in the row.
+    /// A multiple of the best result of any other system in the same row of the report.
     Best(f64),
     /// A multiple of the figure of the named system.
     Times(f64, &'static str),

@@ -23,8 +23,8 @@ use crate::port::Port;
 use crate::usage::{Cpu, Memory, disk_bytes};
 use crate::wire::Wire;
 
-/// How long to wait between two attempts to reach a starting server. It is short enough to tell a start of 5 ms from
-/// one of 6 ms.
+/// How long to wait between two attempts to reach a starting server. The pause is short enough to distinguish a
+/// startup time of 5 ms from one of 6 ms.
 const ASK_EVERY: Duration = Duration::from_micros(200);
 
 /// The maximum time for a start. A server that reads its whole log before it answers needs a while.

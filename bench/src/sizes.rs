@@ -1,4 +1,4 @@
-//! The amount of work for each system: a run of five minutes, or one that takes a night.
+//! The amount of work for each system, in two sizes: for a run of five minutes, and for a run that takes a night.
 
 use serde::Serialize;
 
@@ -13,13 +13,14 @@ pub struct Sizes {
     pub window: u64,
     /// The number of records in a round that sends them without waiting for each acknowledgement.
     pub ingest_records: u64,
-    /// The time after which a round of `ingest_records` records ends even if not all are sent.
+    /// The time limit, in seconds, for a round that sends `ingest_records` records. The round ends then even if not all
+    /// records are sent.
     pub seconds_max: f64,
     /// The length of a round in which each record is sent after the previous one is acknowledged.
     pub single_seconds: f64,
     /// The number of stored records in measurements that read records back or restart the server.
     pub stored_records: u64,
-    /// The length of a round in which records are sent on a schedule.
+    /// The length, in seconds, of a round in which records are sent at a fixed rate.
     pub live_seconds: u64,
     /// How long a subscriber pauses in the row that measures the effects of a slow subscriber.
     pub slow_seconds: f64,

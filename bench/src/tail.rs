@@ -37,12 +37,12 @@ pub use clerk::Second;
 pub struct Plan {
     /// The length of the run.
     pub seconds: u64,
-    /// The number of records a second. If `None`, half of the highest rate.
+    /// The number of records to send per second. If `None`, half of the broker's measured maximum rate is used.
     pub rate: Option<u64>,
     /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub safety: Safety,
-    /// The number of bytes that a partition keeps. If `None`, one and a half times what the partition receives while
-    /// the second subscriber pauses.
+    /// The number of bytes that a partition keeps. If `None`, it is 1.5 times the number of bytes that the partition
+    /// receives while the second subscriber pauses.
     pub retention_bytes: Option<u64>,
     /// The number of topics, which are used in turn.
     pub topics: usize,
@@ -52,23 +52,23 @@ pub struct Plan {
     pub window: u64,
 }
 
-/// How long the highest rate is measured, after a warm-up of the same length. Shared processors are faster in the first
-/// seconds than over minutes.
+/// How long the broker's maximum rate is measured, in seconds. A warm-up of equal length comes first, because shared
+/// processors are faster in the first seconds than over minutes.
 const HIGHEST_SECONDS: f64 = 10.0;
 
-/// The maximum time for which the second subscriber reads nothing. In a short run, it is a fifth of the run.
+/// The maximum length of the second subscriber's pause, in seconds. In a short run, the pause is a fifth of the run.
 const PAUSE_SECONDS_MAX: u64 = 60;
 
 /// The number of partitions of a new broker.
 const PARTITIONS: u64 = 2;
 
-/// The maximum number of bytes that a record takes on the disk in addition to its payload. The real number is smaller.
+/// An upper bound for the number of bytes that a record takes on the disk in addition to its payload.
 const RECORD_BYTES_MAX: u64 = 60;
 
 /// The time between the start of the run and the first due record, in nanoseconds.
 const LEAD_NS: u64 = 1_000_000;
 
-/// The run fails if nothing is received for this time.
+/// The run fails if nothing is received for `SILENCE_SECONDS` seconds.
 const SILENCE_SECONDS: f64 = 30.0;
 
 /// The maximum number of bytes that are buffered for a broker that does not keep up. This is enough for several seconds
@@ -138,7 +138,8 @@ pub fn run(program: &Path, plan: Plan) -> anyhow::Result<Tail> {
     course.into_tail(plan, highest, &fleet)
 }
 
-/// Returns the highest rate, in records a second, measured with a window that is always full.
+/// Measures the broker's maximum rate, in records per second. The sender always has as many unacknowledged records
+/// as `plan.window` allows.
 fn highest(way: &Aklight, load: &Arc<Load>, plan: &Plan) -> anyhow::Result<f64> {
     let fleet = Fleet::start(way, plan.safety, false, 1)?;
     let publisher = way.publisher(load, Share::WHOLE);

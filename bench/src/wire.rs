@@ -29,8 +29,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The maximum number of bytes of an incomplete answer: twice the size of a record of 64 KiB.
 const KEPT_BYTES: usize = 128 << 10;
 
-/// How long to wait for the answer of a server, in milliseconds. After that, the server counts as hung, so that a run
-/// at night ends.
+/// How long to wait for the answer of a server, in milliseconds. After that, the server counts as hung, so that it
+/// cannot block an unattended run forever.
 const SILENCE_MS: u16 = 30_000;
 
 /// A connection to a server.

@@ -28,7 +28,7 @@ use crate::usage::Cpu;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unit {
-    /// A number a second. More is better.
+    /// A rate per second. More is better.
     PerSecond,
     /// Microseconds. Less is better, also for the units below, except `Records`.
     Micros,
@@ -143,7 +143,8 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Returns the processor time for each record on both sides since `before`, and the server's maximum memory.
+/// Returns the processor time per record that the server (since `before`) and the client have used, and the server's
+/// peak memory.
 pub fn costs(fleet: &Fleet<'_>, before: &Cpu, sent: &Sent) -> [Measure; 3] {
     let records = float(sent.records).max(1.0);
     let server = fleet.cpu().seconds_since(before);

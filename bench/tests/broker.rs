@@ -158,8 +158,8 @@ fn a_tail_has_every_record() {
     assert!(tail.pause_seconds == 1 && tail.behind > 0 && !tail.seconds.is_empty());
 }
 
-/// Starts a server that acknowledges each PRODUCE with the offset that the function `offset`
-/// returns for the number of the request.
+/// Starts a fake server that acknowledges each PRODUCE. It calls `offset` with the number of the
+/// request to get the offset for the acknowledgement.
 fn fake(offset: fn(u64) -> u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");

@@ -41,8 +41,8 @@ use crate::runtime;
 /// logs, listeners, connections to other brokers, and files of the runtime.
 const OTHER_FILES: u64 = 256;
 
-/// The maximum time that a shutdown waits for the HTTP server to stop, and then again for the server for other brokers.
-/// It is short, because containers are killed if they do not stop in time.
+/// The maximum time that a shutdown waits for each of two servers to stop: first the HTTP server, then the server for
+/// other brokers. It is short, because containers are killed if they do not stop in time.
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections that the kernel queues until the broker accepts them. It equals the default limit
@@ -164,7 +164,7 @@ impl Broker {
         Ok(Self { node, events, stopping, serving, admin, peers, _returning: returning })
     }
 
-    /// Stops the broker in order. No acknowledged record is lost, and the replies that are due are sent.
+    /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
     pub async fn shutdown(self) {
         let events = self.events;
         events.info("stop", "shutting down: sending the answers that are due");
@@ -265,8 +265,8 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Returns a warning if the user should know which machines can connect. The first address in `all` is the one for
-/// clients.
+/// Returns a warning if other machines can connect (there is no login), or if clients are given a remote address
+/// although only this machine can connect. The first address in `all` is the one for clients.
 fn reach(all: &[Option<SocketAddr>], advertised: Option<&str>) -> Option<String> {
     let all = all.iter().flatten();
     let open = all.clone().filter(|address| !is_loopback(address.ip()));
@@ -314,7 +314,7 @@ fn beside(advertised: &str, http: SocketAddr) -> String {
 fn segments_max(config: &StoreConfig) -> u64 {
     const UNLIMITED: u64 = 60 << 30;
     let bytes = config.retention.bytes.unwrap_or(UNLIMITED);
-    // Two more: the segment that is being written, and the one that retention is about to delete.
+    // The `+ 2` counts the segment that is being written, and the segment that retention is about to delete.
     bytes / config.log.segment_bytes + 2
 }
 

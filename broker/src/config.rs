@@ -21,7 +21,7 @@ const LINE_BYTES_MIN: usize = 1024;
 /// The highest value of `--max-line`, in bytes. One line must stay a small part of the memory for requests.
 const LINE_BYTES_HIGHEST: usize = 64 << 20;
 
-/// The highest value of `--max-connections`. By default, Linux lets a process open about as many files.
+/// The highest value of `--max-connections`. It is close to Linux's default upper limit on a process's open files.
 const CONNECTIONS_HIGHEST: usize = 1_000_000;
 
 /// When records are synced to disk.
@@ -192,7 +192,7 @@ pub struct Limits {
     pub line_bytes_max: usize,
     /// The maximum number of connections.
     pub connections_max: usize,
-    /// How long a client may leave the data that waits for it unread. After that, the client is disconnected.
+    /// How long a client may go without reading any of its pending output. After that, the client is disconnected.
     pub stalled_max: Duration,
 }
 
@@ -319,8 +319,8 @@ impl BrokerArgs {
     }
 }
 
-/// The minimum number of log segments that fit on the disk. Only closed segments can be compressed and deleted, so the
-/// open one must be small compared with the disk.
+/// The minimum number of log segments that must fit on the disk. Only closed segments can be compressed and deleted,
+/// so the open segment must be small compared with the disk.
 const SEGMENTS_A_DISK: u64 = 16;
 
 /// The minimum size of a log segment in bytes.

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// How often the number of ended connections is checked.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// If at least this number of connections end between two checks, the return of memory is postponed.
+/// Returning memory to the system is postponed if at least `CROWD` connections end between two checks.
 const CROWD: u64 = 256;
 
 /// The number of connections of all kinds that have ended.

@@ -1,13 +1,13 @@
 //! Limits the number of connections, or of operations on them, and lets new ones replace idle ones.
 //!
-//! When the maximum number is reached (all places are taken), a new connection replaces the least useful one: first one
-//! that never sent anything valid, then an idle one, then an idle producer. Among equals, the one that has been quiet
-//! for longest loses its place. A connection whose client waits for the broker keeps its place as long as the client
-//! reads the answers.
+//! Each connection holds one of a limited number of slots, called places. When all places are taken, a new connection
+//! replaces the least useful one: first one that never sent anything valid, then an idle one, then an idle producer.
+//! Among equals, the one that has been quiet for longest loses its place. A connection whose client waits for the
+//! broker keeps its place as long as the client reads the answers.
 //!
-//! If none of these can be replaced, addresses are compared: the address with the most places gives up one to an
-//! address that has fewer. Clients behind one proxy share an address, and can have all places as long as no other
-//! address wants one.
+//! If no connection can be replaced by these rules, addresses are compared: the address with the most places gives up
+//! one to an address that has fewer. Clients behind one proxy share an address, and can have all places as long as no
+//! other address wants one.
 //!
 //! Invariants: at most `max` places are taken. At most `LEAVING_MAX` connections that lost their places are still
 //! closing; beyond that new connections are refused, so that the number of open sockets is bounded.
@@ -32,18 +32,18 @@ use crate::memory;
 /// socket.
 const LEAVING_MAX: usize = 64;
 
-/// How long a caller that waits for a place pauses between two attempts.
+/// The pause between two attempts to get a connection slot (a place).
 const WAIT_STEP: Duration = Duration::from_millis(100);
 
-/// How long a refused address is refused again without another search through all places, in microseconds. Each search
-/// takes some microseconds, and many connections may arrive at once.
+/// How long, in microseconds, further connections from a refused address are refused without a new search for a
+/// connection to replace. Each search takes a few microseconds, and many connections may arrive at once.
 const REFUSED_FOR_US: u64 = 10_000;
 
-/// How many times longer than other connections a producer may be quiet. A producer that is disconnected loses no
-/// records, but it has to connect again.
+/// The factor by which a producer may be quiet for longer than other connections before it can be replaced. A producer
+/// that is disconnected loses no records, but it has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
-/// Limits the number of connections. Each of them needs one of these places.
+/// Limits the number of connections. Each connection needs one of `max` slots, called places.
 pub struct Places {
     max: usize,
     /// How long a connection must have been quiet before another one can replace it.
@@ -74,15 +74,16 @@ struct Seat {
 }
 
 impl Places {
-    /// Creates `max` places. A connection can be replaced by another one after it has been quiet for `quiet`.
+    /// Creates `max` connection slots (places). A connection can be replaced by another one after it has been quiet for
+    /// `quiet`.
     #[must_use]
     pub fn new(max: usize, quiet: Duration, clock: SharedClock) -> Arc<Self> {
         let quiet_us = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);
         Arc::new(Self { max, quiet_us, clock, state: Mutex::default() })
     }
 
-    /// Returns a place for a client with this address, or `None` if all places are taken and no connection has to give
-    /// up its place.
+    /// Returns a connection slot (a place) for a client with the address `from`. Returns `None` if all slots are taken
+    /// and no connection can be replaced.
     pub fn take(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
         let from = network(from);
         let now_us = self.clock.monotonic_us();
@@ -109,7 +110,7 @@ impl Places {
         Some(Place { seat, of: Some((self.clone(), number)) })
     }
 
-    /// Waits until a place is available and returns it.
+    /// Waits until a connection slot (a place) is available and returns it.
     pub async fn wait(self: &Arc<Self>, from: IpAddr) -> Place {
         loop {
             if let Some(place) = self.take(from) {
@@ -130,14 +131,15 @@ impl Places {
     }
 }
 
-/// Returns the least useful connection of the address with the most places, if `from` has at least two places fewer.
+/// Finds the address with the most connections, and returns its least useful connection. Returns `None` unless that
+/// address has at least two connections more than `from`.
 fn of_the_largest(seats: &HashMap<u64, Arc<Seat>>, from: IpAddr) -> Option<u64> {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     seats.values().for_each(|seat| *counts.entry(seat.from).or_default() += 1);
     let own = counts.get(&from).copied().unwrap_or_default();
     let (largest, most) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    // A difference of one is not enough, because the two addresses would then take the same place from each other in
-    // turn.
+    // A difference of one connection is not enough, because the two addresses would then keep evicting each other's
+    // connections.
     let of_it = seats.iter().filter(|(_, seat)| seat.from == largest && most > own + 1);
     of_it.min_by_key(|(_, seat)| seat.rank()).map(|(number, _)| *number)
 }
@@ -179,33 +181,34 @@ impl Seat {
     }
 }
 
-/// The place of a connection among a limited number. The connection keeps it until this value is dropped or the place
-/// is given to another connection.
+/// One of a limited number of connection slots. A connection keeps its slot until this value is dropped or the slot is
+/// given to another connection.
 pub struct Place {
     seat: Arc<Seat>,
     of: Option<(Arc<Places>, u64)>,
 }
 
 impl Place {
-    /// Creates a place that does not count towards a limit and that no other connection can take.
+    /// Creates a connection slot that does not count towards a limit and that no other connection can take.
     #[must_use]
     pub fn alone() -> Self {
         Self { seat: Arc::new(Seat::new(Ipv6Addr::LOCALHOST.into(), 0)), of: None }
     }
 
-    /// Returns a token that is cancelled when the place is given to another connection. This connection must then end.
+    /// Returns a token that is cancelled when this connection's slot is given to another connection. This connection
+    /// must then end.
     #[must_use]
     pub fn lost(&self) -> &CancellationToken {
         &self.seat.lost
     }
 
-    /// Returns the address of the client. Of an IPv6 address this is only the network.
+    /// Returns the address of the client. For an IPv6 client, only its /64 network is returned.
     #[must_use]
     pub fn from(&self) -> IpAddr {
         self.seat.from
     }
 
-    /// Gives the place back while the connection continues, because the connection is now counted elsewhere.
+    /// Releases the connection's slot while the connection stays open, because it now counts towards another limit.
     pub fn give_back(&self) {
         if let Some((places, number)) = &self.of {
             places.state.lock().seats.remove(number);
@@ -222,7 +225,7 @@ impl Place {
         self.seat.produces.store(true, Ordering::Relaxed);
     }
 
-    /// Sets whether the client waits for the broker, which is the initial state, or the broker waits for the client.
+    /// Sets who is waiting: the client for the broker (`true`, the initial state), or the broker for the client.
     pub fn serve(&self, is_served: bool) {
         self.seat.is_served.store(is_served, Ordering::Relaxed);
     }
@@ -254,11 +257,11 @@ impl Drop for Place {
     }
 }
 
-/// A connection, or one half of it, that notes in its [`Place`] when the client is active.
+/// Wraps a connection, or one half of it, and records the client's activity in the connection's slot ([`Place`]).
 pub struct Noting<S> {
     /// The connection.
     pub under: S,
-    /// The place of the connection.
+    /// The slot that the connection holds under the connection limit.
     pub place: Arc<Place>,
 }
 

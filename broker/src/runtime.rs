@@ -2,11 +2,11 @@
 //!
 //! A small record is written in the thread of the task that received it, because that is faster than waking another
 //! thread. If the disk hangs (for example because a snapshot freezes the file system), this thread hangs with it.
-//! The log makes sure that there is only one such thread. The runtime therefore has at least two.
+//! The log makes sure that there is only one such thread. The runtime therefore has at least two threads.
 //!
-//! This is not enough. Idle threads of the runtime sleep, and one of them waits for sockets and timers for all. If that
-//! thread takes up a task and hangs, nothing wakes the others. So a thread outside of the runtime wakes one of them now
-//! and then.
+//! A second thread alone is not enough. Idle threads of the runtime sleep, and one of them waits for sockets and timers
+//! on behalf of all. If that thread starts a task and hangs, nothing wakes the others. So a thread outside of the
+//! runtime periodically wakes one of them.
 
 use std::io;
 use std::thread::{Builder, available_parallelism, sleep};
@@ -43,7 +43,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers each byte. The first client that sends `!` hangs the thread until `disk` answers.
+    /// Echoes each byte. If the first client sends `!`, the thread blocks until the channel `disk` receives a message.
     async fn serve(listener: TcpListener, disk: Receiver<()>) {
         let mut disk = Some(disk);
         loop {

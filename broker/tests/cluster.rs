@@ -282,7 +282,8 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
             Some(nc.ask(&format!("REGISTER_CONSUMER|{id}|1"))).filter(|ok| ok.starts_with("OK|"))
         })
     };
-    // These consumers register first, so they would expire before the one that is gone.
+    // These consumers register first. If connected consumers could expire, these would expire
+    // before the consumer named "gone".
     let _idle = [1, 2, 3].map(|id| {
         let mut nc = cluster.nc(id);
         register(&mut nc, &format!("connected{id}"));

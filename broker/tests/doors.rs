@@ -1,5 +1,5 @@
-//! Tests that the HTTP door and the peer door serve a connection that is not a socket. The
-//! simulation does the same with the line door.
+//! Tests that the HTTP server and the server for other brokers can serve a connection that is not a
+//! socket. The simulation does the same with the server for the line protocol.
 
 use std::sync::Arc;
 use std::time::Duration;

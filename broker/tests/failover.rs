@@ -253,8 +253,8 @@ fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
     let kept = cluster.records(1);
     assert!(kept[0].1 > 1, "it starts at {}", kept[0].1);
     let (of_three, of_one) = (cluster.records(3), cluster.records(1));
-    // Each broker applies retention by itself, so the copies may begin at different offsets. From
-    // the later of the two beginnings on, they are the same.
+    // Each broker applies retention by itself, so the copies may begin at different offsets. They
+    // must be identical from the higher of the two start offsets.
     let start = of_three[0].1.max(of_one[0].1);
     let from_start = |records: &[(u32, u64, String)]| -> Vec<_> {
         records.iter().filter(|record| record.1 >= start).cloned().collect()

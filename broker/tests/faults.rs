@@ -118,8 +118,8 @@ fn five_thousand_connections_leave_the_broker_serving() {
     let sockets: Vec<_> = (0..5000)
         .map(|_| std::net::TcpStream::connect(broker.address).expect("accepted or refused"))
         .collect();
-    // The limit is 4,096 by default. A client gets an error if there is no place for it, or if a
-    // later client has taken its place.
+    // The limit is 4,096 connections by default. A client gets an error if it is refused at this
+    // limit, or if its connection is closed to make room for a later client.
     sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
     support::wait_for("clients beyond the limit get an error", || {
         let told = sockets.iter().filter(|socket| {
@@ -221,7 +221,7 @@ fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
     let path = segment(folder.path());
     let mut bytes = fs::read(&path).expect("there");
     let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
-    // This is a part of a batch, as an interrupted write leaves it.
+    // These bytes are an incomplete batch, like one that an interrupted write leaves behind.
     let torn: Vec<u8> = bytes[..40].to_vec();
     bytes[written..written + 40].copy_from_slice(&torn);
     fs::write(&path, &bytes).expect("written");

@@ -184,8 +184,8 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     for (back, value) in [(1000, 200), (25, 5), (15, 3)] {
         produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
     }
-    // The first of these is already part of the last five-minute rollup. The second one lies where
-    // a five-minute rollup is missing, because the producer was restarted.
+    // The first of these one-minute rollups is already part of the last five-minute rollup. The
+    // second one fills a gap in the five-minute rollups, as a restart of the producer leaves it.
     for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
     }
@@ -265,7 +265,7 @@ fn both_directions_are_told_from_minutes_and_up_to_now() {
     );
 }
 
-/// Returns the field that a line of a history shows, and its points without their times.
+/// Returns the field name of a time series from `/api/history`, and its points without their times.
 fn numbers(line: &Value) -> Value {
     let points = line["points"].as_array().expect("a list").iter();
     let points: Vec<_> = points.map(|point| json!([point[1], point[2], point[3]])).collect();
@@ -277,7 +277,7 @@ fn records_come_newest_first_from_every_partition() {
     let (_folder, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..20 {
-        // Records without a key take turns among the partitions.
+        // Records without a key are distributed over the partitions round-robin.
         nc.ask(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
         nc.ask("PRODUCE|other||{}");
     }
@@ -326,8 +326,8 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut nc = broker.connect();
     assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
-    // This is more than the sockets hold, and more than the stream may lag behind: 100,000 records
-    // of 300 bytes.
+    // The test sends 100,000 records of 300 bytes. This is more than the socket buffers hold, and
+    // more than the stream may lag behind.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
     for _ in 0..100 {
         nc.send_bytes(record.repeat(1000).as_bytes());
@@ -443,8 +443,8 @@ fn pages_of_elsewhere_are_kept_out() {
         let head = format!("GET {path} HTTP/1.1\r\n{headers}");
         try_http(broker.http, &head, "").expect("HTTP is served").0
     };
-    // One request uses a host name that a stranger can own. The other one is for a picture in a
-    // page of another site.
+    // One request uses a host name that a third party could register. The other request loads an
+    // image for a page of another site.
     let strangers =
         ["Host: evil.com:7070\r\n", "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n"];
     for path in ["/api/last?match=a", "/api/live?match=a", "/cluster", "/debug/events", "/metrics"]
@@ -609,12 +609,13 @@ fn a_history_of_many_lines_has_fewer_steps() {
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
     let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
-    // 1,200 lines of 166 steps have about 200,000 points.
+    // 1,200 time series of 166 steps each have about 200,000 points.
     assert_eq!(history["step"], (to - from).div_ceil(166));
     assert_eq!(history["series"].as_array().expect("a list").len(), 600);
 }
 
-/// A request may cover all of time. The values that are collected for it must be limited.
+/// A request may cover the whole range of possible timestamps. The number of values that are
+/// collected for it must still be limited.
 #[test]
 fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
     let (_folder, broker) = broker();
@@ -625,8 +626,8 @@ fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
             produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
-    // This is more than one request may read. So the request reads only the first records of each
-    // time step of its answer.
+    // The following records are more data than one request may read. So the request reads only the
+    // first records of each time step of its answer.
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));

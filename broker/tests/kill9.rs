@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use support::{BrokerProcess, Nc, PATIENCE};
 
-/// How often the broker is killed.
+/// The number of times that the broker is killed.
 const KILLS: usize = 50;
 
 /// The minimum number of acknowledgements that each client gets between two kills.

@@ -57,8 +57,8 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     let stored = cluster.records(4);
     told.iter().for_each(|told| told.check(&stored));
     assert_same(&cluster.records(1), &stored);
-    // Broker 2 cannot come back by itself. The other brokers tell it that it was removed, in case
-    // it missed that while it was away.
+    // Broker 2 cannot rejoin by itself. If it was down and missed its removal, the other brokers
+    // tell it that it was removed.
     forget_removal(&cluster.data_dir(2));
     cluster.spawn(2);
     let (status, said) = cluster.process(2).wait_for_end();
@@ -71,8 +71,7 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     assert!(said.contains("broker.json says"), "it knows this by itself: {said}");
 }
 
-/// Removes from a broker's folder the note that the broker was removed. Fails if there is no such
-/// note.
+/// Clears the flag `is_removed` in a broker's `broker.json`. Fails if the flag is not set.
 fn forget_removal(data_dir: &Path) {
     let identity = data_dir.join("broker.json");
     let kept = std::fs::read_to_string(&identity).expect("its identity");
@@ -105,7 +104,8 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     wait_for_voters(&cluster, 1, &[1, 3, 4]);
     wait_for_voters(&cluster, 4, &[1, 3, 4]);
     assert_same(&cluster.records(4), &cluster.records(1));
-    // The new broker counts towards the majority, so another one may die.
+    // The new broker counts towards the majority, so the cluster survives the loss of another
+    // broker.
     cluster.kill(3);
     let mut nc = cluster.nc(4);
     wait_for("two brokers work", || nc.ask("PRODUCE|t|k|after").starts_with("ACK|"));
@@ -216,8 +216,8 @@ fn a_first_start_that_was_cut_off_does_not_say_how_many_partitions_there_are() {
 fn one_alone_that_was_stopped_before_its_partitions_began_begins_them() {
     let folder = tempfile::tempdir().expect("a folder");
     drop(BrokerProcess::start(folder.path()));
-    // This puts the folder into the state after the first entries of the metadata were written, and
-    // before those of the partitions.
+    // The next lines simulate a first start that was interrupted after the first entries of the
+    // metadata were written, but before the first entries of the partitions.
     let identity = folder.path().join("broker.json");
     let kept = std::fs::read_to_string(&identity).expect("its identity");
     let mut kept: Value = serde_json::from_str(&kept).expect("JSON");

@@ -1,5 +1,5 @@
-//! Tests the history of 30 days. It is kept after the log has deleted the records that it is made
-//! of.
+//! Tests the 30-day history. It must remain available after the log has deleted the records from
+//! which it was computed.
 
 mod support;
 
@@ -40,7 +40,7 @@ fn hours_are_kept_when_their_samples_are_deleted() {
     fill(&mut nc);
     broker.terminate();
 
-    // When the broker starts, it checks for which topics it must write the history of 30 days.
+    // When the broker starts, it checks which topics need their 30-day history written.
     let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
     let last = || json(broker.http, "/api/last?match=rollup/30d/%23");
     wait_for("two months", || last()["records"].as_array().expect("a list").len() == 2);

@@ -50,7 +50,7 @@ impl Voice {
         self.runtime.block_on(async { self.transport.call(at, message, TTL).await })
     }
 
-    /// Sends a message over a stream, as brokers do with the kinds that carry most data.
+    /// Sends a message over a stream, as brokers do for the message kinds that carry the most data.
     fn stream(&self, at: &Peer, kind: Kind, message: Envelope) -> Result<Bytes, PeerError> {
         self.runtime.block_on(async {
             let messages = stream::iter([message]).chain(stream::pending()).boxed();
@@ -67,7 +67,7 @@ fn peers(cluster: &Cluster) -> Vec<Peer> {
     ids.map(|id| Peer { id: BrokerId(id), address: cluster.peer(id).to_string() }).collect()
 }
 
-/// Returns the id of a cluster. It is known only to those who can read a broker's folder.
+/// Returns the id of a cluster. Only someone who can read a broker's folder can learn this id.
 fn cluster_id(cluster: &Cluster) -> String {
     let file = std::fs::read_to_string(cluster.data_dir(1).join("broker.json")).expect("there");
     let identity: Value = serde_json::from_str(&file).expect("JSON");

@@ -163,8 +163,8 @@ fn headers_and_null_are_shown_to_those_who_ask_also_after_a_restart() {
     assert_eq!(reader.listing("LAST|t")[0], second);
 }
 
-/// No number ends the connection, not even one that does not fit into 64 bits. The next command is
-/// still answered.
+/// A huge number in a command does not end the connection, even if it does not fit into 64 bits.
+/// The next command is still answered.
 #[test]
 fn the_largest_numbers_are_answered() {
     let (_folder, broker) = broker();

@@ -9,8 +9,8 @@ use support::{Nc, wait_for};
 /// misses just some of them: about one in seven.
 const ROUNDS: u64 = 100;
 
-/// Returns the number of records in a listing, which is the field after the first bar of the last
-/// line.
+/// Returns the number of records in a multi-line reply. This number is the field after the first
+/// `|` of the last line.
 fn count(listing: &[String]) -> u64 {
     let end = listing.last().expect("an END").split('|').nth(1);
     end.and_then(|count| count.parse().ok()).expect("a count")
@@ -21,8 +21,8 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
     let cluster = Cluster::start(3, &["--partitions", "2"]);
     let mut brokers: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.nc(id))).collect();
     for round in 0..ROUNDS {
-        // The brokers take turns. So each broker is asked after a record was stored through each of
-        // the others.
+        // The brokers' roles rotate in each round. So each broker is asked after a record was
+        // stored through another broker.
         brokers.rotate_left(1);
         let [(_, producer), (id, reader), (_, other)] = &mut brokers[..] else { panic!("three") };
         let acked = producer.ask(&format!("PRODUCE|seen/t|key|{round}"));

@@ -1,5 +1,5 @@
-//! A stranger's client that can connect to a broker's ports may send nothing, or send expensive
-//! requests. Other clients must not notice that.
+//! An untrusted client that can connect to a broker's ports may send nothing, or send expensive
+//! requests. Other clients must not be affected.
 
 mod support;
 
@@ -75,8 +75,8 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
     drop((idle, not_reading));
 }
 
-/// Each client sends many requests at once. While the first of them waits for its turn, the broker
-/// does not read from the connection.
+/// Each client sends many requests at once. While its first request waits for other requests to
+/// finish, the broker does not read from the connection.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
     /// The time limit for an answer. It is shorter than the time for which a request may wait
@@ -201,7 +201,8 @@ fn a_broker_that_others_can_reach_says_so() {
     assert!(events.contains("add --listen 0.0.0.0:"), "{events}");
 }
 
-/// A container engine publishes ports in spite of the host's firewall.
+/// Ports must be published on 127.0.0.1 only, because a container engine bypasses the host's
+/// firewall when it publishes a port.
 #[test]
 fn compose_publishes_ports_to_this_machine_only() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

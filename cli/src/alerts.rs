@@ -145,7 +145,7 @@ fn show_consumers(output: &mut Output, consumers: &[Watcher]) -> anyhow::Result<
     Ok(())
 }
 
-/// Describes who acknowledged the alert, until when it is muted, and whether its consumer is gone.
+/// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
 fn handled(alert: &Value, consumers: &[Watcher]) -> String {
     let by = alert["acknowledged_by"].as_str().map(|by| format!("by {}", printable(by.as_bytes())));
     let muted = alert["muted_until"].as_u64().map(|until| format!("muted until {}", moment(until)));
@@ -196,7 +196,7 @@ fn record(message: &Message) -> Option<Value> {
     serde_json::from_slice(&message.payload).ok().filter(Value::is_object)
 }
 
-/// Returns a text of a record in a form that is safe to print on a terminal.
+/// Returns a string value from a record's JSON in a form that is safe to print on a terminal.
 fn text(value: &Value) -> String {
     value.as_str().map(|text| printable(text.as_bytes())).unwrap_or_default()
 }

@@ -27,7 +27,7 @@ pub fn command(args: &[String], on_our_death: Signal) -> Command {
         .process_group(0);
     let before_exec = move || {
         set_pdeathsig(on_our_death)?;
-        // If the parent died before the line above, the kernel will never send the signal.
+        // If the parent died before the call of `set_pdeathsig`, the kernel will never send the signal.
         if getppid() != parent {
             return Err(Errno::ESRCH.into());
         }

@@ -1,8 +1,8 @@
-//! `aklight forget`: removes a machine or a consumer that is gone for good from all views, and ends its alerts.
+//! `aklight forget`: removes a machine or a consumer that no longer exists from all views, and ends its alerts.
 //!
 //! The command writes a record: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
-//! `forgotten`. Every program that shows or checks machines reads these records. A record is valid until the machine or
-//! consumer is back.
+//! `forgotten`. Every program that shows or checks machines reads these records. Such a record applies until the
+//! machine or consumer sends records again.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -76,7 +76,7 @@ async fn forget_machine(client: &mut Client, producer: &str) -> anyhow::Result<(
     Ok(())
 }
 
-/// Deletes the positions of a consumer. Returns whether there were any positions.
+/// Deletes the offsets that the broker stores for a consumer. Returns whether there were any.
 async fn forget_positions(client: &mut Client, id: &str) -> anyhow::Result<bool> {
     match client.forget_consumer(id).await {
         Ok(()) => Ok(true),
@@ -94,8 +94,8 @@ async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let now_ms = SystemClock::new().wall_ms();
     let word = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
     let topic = format!("consumers/{id}");
-    // The consumer writes records about itself to this topic. This record has the same key, so that it is stored in the
-    // same partition, after them.
+    // The consumer writes its status records to this topic. The new record has the same key as the status records, so
+    // that it is stored after them in their partition.
     client.produce(&topic, topic.as_bytes(), word.to_string().as_bytes()).await?;
     Ok(())
 }

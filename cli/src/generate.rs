@@ -31,7 +31,7 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Resu
     print(&script)
 }
 
-/// Prints the first manual page, or writes all of them.
+/// Prints the manual page of `aklight` itself. If a folder is given, writes the pages of all commands into it instead.
 pub fn man(args: &ManArgs, command: Command) -> anyhow::Result<ExitCode> {
     let Some(dir) = &args.dir else {
         let mut page = Vec::new();

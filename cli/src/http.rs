@@ -1,8 +1,8 @@
 //! Sends the requests of subcommands to brokers over HTTP: queries (GET), and orders that change something (POST).
 //!
 //! Several addresses may be given, one for each broker. A query is sent to one broker after another until one answers.
-//! An order is sent to the next broker only if it cannot have reached the one before, so that no order is carried out
-//! twice. If a broker refuses a request, the broker's message is shown.
+//! An order is sent to the next broker only if the connection to the previous broker could not be opened, so that no
+//! order is carried out twice. If a broker refuses a request, the broker's message is shown.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a query may take. A healthy broker answers at once.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an order, such as the removal of a broker, may take. A broker itself waits less than this for the work to
-/// be done, so one that is silent for longer is paused or disconnected.
+/// The timeout of a POST request, such as one that removes a broker. The broker's own timeout for the work is shorter.
+/// So a broker that does not answer within this timeout is paused or disconnected.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flags of every command that uses HTTP.
@@ -46,7 +46,7 @@ fn addresses(list: &str) -> Result<Addresses, String> {
     parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
 }
 
-/// Sends requests to brokers, first to the one that answered last.
+/// An HTTP client for a list of brokers. It first tries the broker that answered most recently.
 pub struct Http {
     client: Client,
     addresses: Vec<String>,
@@ -97,7 +97,7 @@ impl Http {
         Err(refusal.unwrap_or_else(|| nobody(&trouble)))
     }
 
-    /// Sends an order and returns the broker's description of what was done.
+    /// Sends a POST request with the body `order`. Returns the broker's description of what was done.
     pub async fn post(&self, path: &str, order: &Value) -> anyhow::Result<String> {
         let mut trouble = Vec::new();
         for address in &self.addresses {
@@ -150,7 +150,7 @@ fn nobody(trouble: &[String]) -> anyhow::Error {
     )
 }
 
-/// Returns the last cause of an error, because that is the one that a user can do something about.
+/// Returns the root cause of an error, because the root cause is what a user can act on.
 fn reason(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "no answer in time".to_owned();

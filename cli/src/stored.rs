@@ -1,11 +1,11 @@
 //! Reads stored records of all partitions in the order in which they arrived.
 //!
-//! Every partition is read by pages. Of the next records of all partitions, the one that arrived first is returned.
-//! Each partition is read up to the end that it had when reading began.
+//! Each partition is read one page at a time. The reader compares the next record of every partition and returns the
+//! record that arrived first. Each partition is read up to the end that it had when reading began.
 //!
-//! The line protocol does not say when a record arrived. Instead, the latest time of measurement (`ts`) in the
-//! partition up to the record is used, so that a source whose clock is slow does not disturb the order. A `ts` that
-//! lies in the future is ignored.
+//! The line protocol does not say when a record arrived. The reader therefore uses the highest measurement time (`ts`)
+//! that it has seen in the partition so far, so that a source whose clock is slow does not disturb the order. A `ts`
+//! in the future is ignored.
 
 use std::collections::VecDeque;
 
@@ -18,8 +18,8 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-/// The number of newest records of a partition that are searched first for matching ones. If too few of them match, the
-/// number is multiplied by eight.
+/// The initial number of records at the end of a partition that are searched for the newest matching records. If too
+/// few of them match, the search is repeated with eight times as many records.
 const NEWEST_WINDOW: u64 = 1024;
 
 /// The position at which reading begins.
@@ -29,7 +29,7 @@ pub enum From {
     Offset(u64),
     /// At this time, in Unix milliseconds.
     Time(u64),
-    /// At the position from which only the newest N records follow, where N is this number. The records of all
+    /// Reading begins with the newest N records, where N is the value of this variant. The records of all
     /// partitions are counted together.
     Newest(u64),
 }
@@ -39,8 +39,8 @@ pub fn from(text: &str) -> Result<From, String> {
     text.parse().map_or_else(|_| moment(text).map(From::Time), |offset| Ok(From::Offset(offset)))
 }
 
-/// Parses a time and returns it in Unix milliseconds. The text is a time with a zone, a local time, or how long ago it
-/// was.
+/// Parses a time and returns it in Unix milliseconds. The text is a time with a zone, a local time, or a duration
+/// before now, such as `2h`.
 pub fn moment(text: &str) -> Result<u64, String> {
     let now_ms = SystemClock::new().wall_ms();
     if let Ok(ago) = humantime::parse_duration(text) {
@@ -61,7 +61,7 @@ pub fn moment(text: &str) -> Result<u64, String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
     ms: u64,
-    /// Whether the text was a time without a date. The end may then be on the day after the beginning.
+    /// Whether the user gave a time of day without a date. The span may then end on the day after it begins.
     is_time: bool,
 }
 

@@ -45,8 +45,8 @@ impl Watcher {
         Some(Self { id, works, forgotten, record, offset: message.offset })
     }
 
-    /// Returns the consumer with a new value of `works`. `lately` says whether one of its records has arrived recently,
-    /// measured by the caller's clock.
+    /// Returns the consumer with an updated field `works`. `lately` says whether a record of the consumer has arrived
+    /// recently, by the caller's clock.
     pub fn heard(self, lately: bool) -> Self {
         let works = lately && self.record["state"] == "working";
         Self { works, ..self }

@@ -209,7 +209,7 @@ fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten()
     assert!(!list().contains("c1") && scene.list().is_empty(), "{}", list());
 }
 
-/// Stores a sample of each of this number of containers, all at once.
+/// Stores one CPU sample for each of `containers` containers, all in one batch.
 async fn burst(scene: &Scene, containers: usize, value: f64) {
     let payload = format!("{{\"ts\":{},\"value\":{value},\"unit\":\"percent\"}}", now_ms());
     let names: Vec<_> = (0..containers).map(|n| format!("p/web{n}")).collect();
@@ -249,7 +249,7 @@ async fn until_recorded(scene: &Scene, containers: usize, state: &str) {
     }
 }
 
-/// More alerts fire at once than the number of records that may wait in the consumer for a broker
+/// More alerts fire at once than fit into the consumer's queue of unsent alert records
 /// (`ANNOUNCEMENTS_MAX`). The broker is killed while these records are being stored.
 #[tokio::test]
 async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
@@ -281,8 +281,8 @@ match = "metrics/docker/+/cpu"
 absent = "1s"
 "#;
 
-/// A producer measures less often than the rule expects. It is killed, then it is marked as
-/// forgotten, and then it is started again.
+/// A producer measures less often than the rule for silent machines expects. The test kills the
+/// producer, runs `aklight forget` for its machine, and then starts the producer again.
 #[test]
 fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     let scene = Scene::open();
@@ -308,7 +308,7 @@ fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     assert_eq!(firing(), ["used"]);
     running.signal(Signal::SIGKILL);
     running.wait();
-    // The alert `used` ends, because the machine's memory use is now unknown.
+    // The alert of the rule `used` (memory use) ends, because the machine's memory use is now unknown.
     wait_until("it is silent", || firing() == ["silent"]);
     let unknown = run(&["forget", "older", &scene.brokers]);
     let said = String::from_utf8_lossy(&unknown.stderr).into_owned();

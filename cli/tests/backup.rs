@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::sys::signal::Signal;
 use support::{Running, aklight, free_port, run, stdout_of, wait_until};
 
-/// A broker whose data is in a folder with the same layout as that of `aklight serve`.
+/// A broker whose data folder has the layout that `aklight serve` uses.
 struct Broker {
     process: Running,
     brokers: String,
@@ -135,8 +135,8 @@ fn a_restore_that_cannot_be_leaves_all_as_it_was() {
     assert!(broker.fetched()[0].contains("second"));
     broker.end();
 
-    // The folder is given one level too deep. If this were accepted, the records of `other/data`
-    // would be lost, and those of the backup would be in `other/data/data`.
+    // The restore is given `other/data` instead of `other`. If it accepted this folder, the records in
+    // `other/data` would be lost, and the restored records would be in `other/data/data`.
     fs::write(&file, &whole).expect("written");
     let deeper = dir_flag(&other.join("data"));
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);

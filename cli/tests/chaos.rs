@@ -50,7 +50,8 @@ fn ctrl_c_heals_checks_and_leaves_nothing_behind() {
     let parent = tempfile::tempdir().expect("a folder");
     let dir = parent.path().join("chaos");
     let mut chaos = chaos(&dir, "60", &[]);
-    // A fault is reported with the name of the broker. The signal is sent during the first fault.
+    // `aklight chaos` prints the broker's name when it injects a fault. The test waits for this name, so
+    // that SIGINT arrives during the first fault.
     chaos.wait_for(&["the load begins"]);
     chaos.wait_for(&["broker1"]);
     chaos.signal(Signal::SIGINT);

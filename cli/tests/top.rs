@@ -96,13 +96,13 @@ fn container(name: &str, cpu: f64, bytes: u64) -> Vec<(String, Value)> {
     ]
 }
 
-/// Starts `top` from a shell, which then prints the exit code. The shell saves the modes of the
-/// terminal before and after.
+/// Starts `aklight top` from a shell, which prints the exit code afterwards. The shell saves the
+/// terminal settings (`stty -g`) before and after the run.
 fn top(broker: &Broker) -> Terminal {
     top_by(broker, "")
 }
 
-/// Starts `top` in the same way, through another program.
+/// Starts `aklight top` like the function `top`, but through the program `starter`, such as `setsid`.
 fn top_by(broker: &Broker, starter: &str) -> Terminal {
     let command = format!(
         "stty -g > {dir}/before; {starter} {program} top {brokers} --http=127.0.0.1:{http}; \

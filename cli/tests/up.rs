@@ -40,7 +40,7 @@ fn child_of(up: &Running, word: &str) -> u32 {
     found.unwrap_or_else(|| panic!("no child with {word}: {all:?}")).0
 }
 
-/// Returns the partitions and offsets that consumer1 has printed, from "(p0@12)".
+/// Returns the partitions and offsets that consumer1 has printed. It prints them as in "(p0@12)".
 fn places(lines: &[String]) -> Vec<(String, u64)> {
     lines
         .iter()

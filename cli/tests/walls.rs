@@ -28,11 +28,12 @@ const CRATES: [&str; 11] = [
     "cli",
 ];
 
-/// The maximum number of lines of a file before its tests. A longer file usually contains two
-/// ideas. The aim is 400 lines, and the rest is room for a table or a long description.
+/// The maximum number of lines of a file, not counting its tests. A longer file usually has two
+/// responsibilities. The aim is 400 lines. The other 100 allow for a table or a long description.
 const FILE_LINES_MAX: usize = 500;
 
-/// An exception: a place where a forbidden name may be used, and the reason.
+/// An exception to an architecture rule: a file or folder in which a forbidden name may be used,
+/// and the reason.
 struct Door {
     /// A file, or the beginning of a path if it ends with `/`.
     place: &'static str,
@@ -43,8 +44,8 @@ const fn door(place: &'static str, why: &'static str) -> Door {
     Door { place, why }
 }
 
-/// Returns whether a file contains a `main`. Every `main` connects the real clock, disk and network
-/// with the rest of the code, so it may use them.
+/// Returns whether a file contains a `main`. Such a file may use the real clock, disk and network,
+/// because `main` passes them to the rest of the code.
 fn is_main(path: &str) -> bool {
     path.ends_with("/src/main.rs") || path.contains("/src/bin/")
 }

@@ -14,9 +14,10 @@ pub const TOPIC_LEVELS_MAX: usize = 32;
 /// `metrics/docker/{id}/{container}/{metric}` must still fit into a topic.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// The maximum number of sequences that a partition remembers for each producer. It forgets the lowest ones first, and
-/// then refuses records with these sequences, because they may be repeats. A client may have to repeat all its
-/// unanswered records, so it keeps at most this many records unanswered. Source: PROTOCOL.md.
+/// The maximum number of sequence numbers that a partition remembers for each producer. The partition forgets
+/// the lowest numbers first. It refuses records with a forgotten number, because they may be duplicates. A
+/// client may have to resend all its unanswered records, so this is also its limit for unanswered records.
+/// Source: PROTOCOL.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
 /// The maximum number of headers of a record. Programs write only a few, and every reader has to process all of them.

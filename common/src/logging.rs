@@ -2,8 +2,9 @@
 //!
 //! A line holds the time (RFC 3339, UTC), the level, the module, the text and then `key=value` pairs. With
 //! `--log-format json` it is one JSON object with the same parts. A level such as `debug` applies only to AKLight's own
-//! modules. Libraries are logged from `warn` on, because the consensus library writes too many lines at `info`. To
-//! choose levels for single modules, use directives: `--log-level info,openraft=debug`.
+//! modules. Libraries log only warnings and errors, because the consensus library (openraft) writes too many lines at
+//! `info`. openraft itself logs only errors. To choose levels for single modules, use directives:
+//! `--log-level info,openraft=debug`.
 //!
 //! The level is taken from `--log-level` (or its variable, or the configuration file), else from `RUST_LOG`. Otherwise
 //! it is `info` for services and `warn` for commands that print a result.

@@ -12,13 +12,13 @@ pub struct Matcher(Form);
 
 #[derive(Debug, Clone)]
 enum Form {
-    /// `#`
+    /// The pattern `#`, which matches all topics except those that begin with `$`.
     All,
-    /// `a/b`
+    /// A pattern without wildcards, such as `a/b`.
     Name(Box<[u8]>),
-    /// `a/b/#`: the part before the `#`, including the last slash.
+    /// A pattern such as `a/b/#`. Holds the part before the `#`, including the last slash.
     Below(Box<[u8]>),
-    /// `a/+/b`: the parts before and after the `+`.
+    /// A pattern such as `a/+/b`. Holds the parts before and after the `+`.
     Open {
         before: Box<[u8]>,
         behind: Box<[u8]>,

@@ -12,7 +12,7 @@
 
 use serde::Serialize;
 
-/// The name of the field in every sample that alert rules compare.
+/// The name of the main field of every sample. Alert rules compare this field with their limits.
 pub const VALUE: &str = "value";
 
 /// The kinds of measurements.
@@ -53,16 +53,16 @@ pub struct About {
     pub fields: &'static [&'static str],
     /// The two fields whose sum is `value`. Empty if `value` is not such a sum.
     pub directions: &'static [&'static str],
-    /// Whether this metric of a container is measured only every few seconds, because it is not needed for every
-    /// second.
+    /// Whether this metric of a container is measured only every few seconds, because a value for every second is not
+    /// needed.
     pub is_seldom: bool,
-    /// The name of `value` in a sentence about a container.
+    /// The words that name the measured value in a sentence about a container, such as an alert message.
     pub words: &'static str,
     /// The heading of the metric's chart.
     pub title: &'static str,
     /// The short name that is shown next to a number.
     pub short: &'static str,
-    /// The name and the help text of `value` at `/metrics`. Percentages are given as ratios there.
+    /// The metric's name and help text at the Prometheus endpoint `/metrics`. Percentages are given as ratios there.
     pub family: Option<(&'static str, &'static str)>,
 }
 

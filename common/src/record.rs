@@ -43,10 +43,11 @@ const SPELLS_PRODUCER: u8 = 4;
 const BEGINS_PART: u8 = 8;
 const HAS_EXTRAS: u8 = 16;
 
-/// The minimum size in bytes of a part of a batch's body, except for the last part. Reading through a part of this size
-/// costs little more than one read from the disk. Each part repeats the names that it uses. This makes a body at most a
-/// tenth longer, unless names are very long. Sixty names of the maximum length fill a part. If the records use these
-/// names in turn, every part repeats all of them in full, and the ordinals save nothing.
+/// The minimum size, in bytes, of each part of a batch's body except the last part. Scanning a part of this size costs
+/// little more than one read from the disk. Each part repeats the topic names and producer ids that it uses. This makes
+/// a body at most a tenth longer, unless the names are very long. In the worst case, the records cycle through sixty
+/// names of the maximum length, which fill a part. Every part then repeats all names in full, and referring to names by
+/// number saves nothing.
 pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
@@ -105,8 +106,8 @@ pub struct BodyBuilder {
     last_time_us: u64,
 }
 
-/// The maximum number of topics, and of producer ids, in a part to which later records can refer by a number. Any
-/// further name is written in full each time.
+/// The maximum number of topic names that get an ordinal in one part of a batch's body. The same limit applies to
+/// producer ids. Later records refer to a name by its ordinal. Any further name is written in full each time.
 const NAMES_MAX: usize = 64;
 
 impl BodyBuilder {
@@ -290,8 +291,8 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// The names of topics or producers that the current part holds in full so far. The index of a name is its ordinal, by
-/// which later records refer to the name.
+/// The topic names or producer ids that have been written in full to the current part of a batch's body. The index of a
+/// name is its ordinal, by which later records refer to the name.
 #[derive(Debug, Default)]
 struct Names {
     // The (start, end) of each name in the body, so that names are not copied.
@@ -300,8 +301,8 @@ struct Names {
     table: Vec<Entry>,
 }
 
-/// An entry of the hash table. It holds one byte of the name's hash, which distinguishes nearly all names, and the
-/// ordinal plus one. A free entry holds 0 instead of the ordinal.
+/// An entry of the hash table of names. `mark` is one byte of the name's hash, which is enough to tell nearly all names
+/// apart. `ordinal` is the name's ordinal plus one, or 0 if the entry is free.
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     mark: u8,
@@ -317,7 +318,7 @@ enum NameSearch {
     New(Option<u64>),
 }
 
-/// The maximum number of names that are compared one by one.
+/// The maximum number of names for which a linear search is used instead of the hash table.
 const COMPARED_MAX: usize = 8;
 
 /// The number of entries in the hash table. It is at least twice the number of names, so that a search ends soon.
@@ -486,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_part_is_read_without_those_before_it() {
-        // The table can hold all of 3 names, but not 200.
+        // With 3 names, every name gets an ordinal. With 200 names, the table of names overflows.
         for names in [3, 200] {
             let mut builder = BodyBuilder::new();
             for n in 0..1_000_u64 {

@@ -219,7 +219,7 @@ fn line_of(text: &str, at: usize) -> usize {
     1 + text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// The commands along a path, the root first.
+/// Returns the root command, followed by the nested subcommands that `path` names.
 fn levels<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
     let mut levels = vec![command];
     for name in path {
@@ -228,8 +228,8 @@ fn levels<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
     levels
 }
 
-/// Finds the argument with this long name that a file may set. `levels` holds the chosen command after the commands
-/// that contain it. If several of them have such an argument, returns the last one.
+/// Finds the argument with the long name `long`, if a settings file may set it. `levels` holds the root command and the
+/// chosen subcommands, the outermost first. If several of them have such an argument, the innermost command is used.
 fn find_arg<'a>(levels: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
     levels.iter().rev().find_map(|command| {
         settable(command).find(|arg| arg.get_long() == Some(long)).map(|arg| (*command, arg))

@@ -4,8 +4,8 @@
 //! bytes are tested together with some bytes before them, which are then tested twice. Testing the last ones one by one
 //! would take as long as testing all the others.
 
-/// The number of bytes that are tested together. Every processor of the supported kinds can compare this many in one
-/// step.
+/// The number of bytes that are tested together. Every supported processor can compare 16 bytes with one SIMD
+/// instruction.
 const TOGETHER: usize = 16;
 
 /// Whether `is_one` is false for every byte.

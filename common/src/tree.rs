@@ -81,7 +81,7 @@ impl<T> TopicTree<T> {
         let mut node = &mut self.root;
         for (depth, level) in topic.split('/').enumerate() {
             assert!(depth < TOPIC_LEVELS_MAX, "a checked topic is no deeper: {topic}");
-            // Looking up a level twice avoids an allocation if the level exists already.
+            // The level is looked up twice, because `entry` would allocate a key even if the level exists already.
             if !node.children.contains_key(level) {
                 node.children.insert(level.into(), TopicNode::default());
             }
@@ -163,8 +163,9 @@ impl<T> TopicNode<T> {
         taken
     }
 
-    /// `name` is the path to this node. If the walk stops early, `name` becomes the path to the node where it stopped.
-    /// `from` is the path from this node to the one where an earlier walk stopped.
+    /// Visits the matching topics at and below this node. `name` is the path to this node. If the walk stops early,
+    /// `name` becomes the path to the node where it stopped. `from` is the path from this node to the node where an
+    /// earlier walk stopped.
     fn matching<'a>(
         &'a self,
         pattern: &[&str],

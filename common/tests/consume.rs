@@ -140,8 +140,8 @@ async fn a_producer_loses_and_doubles_nothing_over_many_connections() {
         let broker = FakeBroker::start([1, 30, 400, 2, 999].map(plan).to_vec());
         let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
         let mut receipts = Vec::new();
-        // These are more records than may be unanswered, so the last ones must wait before they are
-        // sent.
+        // The number of records exceeds the limit for unanswered records, so the last records must wait
+        // before they are sent.
         for n in 1..=SEQUENCE_WINDOW + 1000 {
             let receipt = producer.enqueue("metrics/a", b"", n.to_string().as_bytes()).await;
             assert_eq!(receipt.sequence(), n);
@@ -232,8 +232,8 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         }
         broker.hang_up(false);
         got.extend(payloads(&mut subscription, 20).await);
-        // Every second round acknowledges the records of partition 0 up to the first one of that
-        // round. The records of partition 1 are never acknowledged.
+        // Every second round acknowledges partition 0, up to the round's first record in that
+        // partition. The records of partition 1 are never acknowledged.
         if round % 2 == 1 {
             subscription.ack(&topic, Offset(10 * round), PartitionId(0));
         }
@@ -302,7 +302,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(payloads(&mut live, 1).await, ["pushed"]);
     broker.hang_up(true);
-    // These are more records than one FETCH returns, and they are in both partitions.
+    // The loop stores more records than one FETCH returns, and uses both partitions.
     for n in 0..700 {
         broker.append("metrics/a", &format!("gap {n}"), 0);
         broker.append("other", "not for us", 1);
@@ -347,7 +347,7 @@ async fn a_live_subscription_under_load_misses_and_doubles_nothing() {
                     broker.hang_up(false);
                 }
                 if n % 50 == 0 {
-                    // Spreads the records over the reconnections.
+                    // The pause slows the writer down, so that the client reconnects while records are stored.
                     std::thread::sleep(Duration::from_millis(1));
                 }
             }

@@ -360,7 +360,8 @@ fn no_more_than_the_window_is_unanswered() {
     assert_eq!(link.send_with(7, "a", b"", b"x"), Ok(()), "record 7 is in flight already");
     assert_eq!(link.unanswered() as u64, SEQUENCE_WINDOW);
     assert_eq!(link.next_sequence(), SEQUENCE_WINDOW + 1);
-    // A few long records reach the memory limit before they reach the limit on their number.
+    // Long records reach the limit on the total size of unanswered records before they reach the
+    // limit on their number.
     let mut link = self::link(&["127.0.0.1:1".to_owned()]);
     let sent = (0..200).take_while(|_| link.send("a", b"", &vec![b'x'; 1 << 19]).is_ok()).count();
     assert!((100..=128).contains(&sent), "{sent}");
@@ -405,7 +406,8 @@ fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
         clock.advance_us(early * 1000);
         assert!(clock.monotonic_ms() >= due_ms || link.drive().is_empty(), "not before its time");
         clock.advance_us(due_ms.saturating_sub(clock.monotonic_ms()) * 1000);
-        // The kernel reports the refusal, independently of the manual clock.
+        // The test waits in real time, because the manual clock does not control when the kernel
+        // reports the refused connection.
         fake::eventually("refused", || {
             let refused = link.drive().into_iter().find_map(|event| match event {
                 LinkEvent::Disconnected { retry_in_ms, .. } => Some(retry_in_ms),

@@ -101,7 +101,8 @@ fn maybe_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
 }
 
 impl ConsumerArgs {
-    /// Whether the user chose the topics. In that case the topics that rules name are not added.
+    /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the chosen
+    /// topics, and not also to the topics that its rules match.
     #[must_use]
     pub fn names_patterns(&self) -> bool {
         !self.patterns.iter().map(Pattern::as_str).eq(PATTERNS.split(','))

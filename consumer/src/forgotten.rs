@@ -13,12 +13,13 @@ use crate::rules::About;
 use crate::rules::container::{is_of_machine, machine_of};
 use crate::sample::Sample;
 
-/// The names of the machines that people marked as gone for good.
+/// The names of the machines that users have removed from monitoring ("forgotten").
 #[derive(Debug, Default)]
 pub struct Forgotten(BTreeSet<String>);
 
 impl Forgotten {
-    /// Finds the forgotten machines in the newest records of `info/docker/+` and `metrics/docker/+/+`.
+    /// Finds the machines that users have removed from monitoring. `records` are the newest records of the topics
+    /// `info/docker/+` and `metrics/docker/+/+`.
     pub fn among<'a>(records: impl Iterator<Item = &'a Message> + Clone) -> Self {
         let mut forgotten = BTreeSet::new();
         for info in records.clone() {
@@ -38,7 +39,8 @@ impl Forgotten {
         Self(forgotten)
     }
 
-    /// Returns whether a topic is about a forgotten machine: its description, its samples, or an alert about these.
+    /// Returns whether a topic is about a machine that was removed from monitoring. The topic may hold the machine's
+    /// description, its samples, or an alert about its samples.
     #[must_use]
     pub fn covers(&self, topic: &str) -> bool {
         machine_of(topic).is_some_and(|producer| self.0.contains(producer))

@@ -40,17 +40,18 @@ use tracing::{debug, warn};
 
 use crate::watching::Watching;
 
-/// How often the active consumer renews its turn, which is the record that makes it the active one.
+/// How often the active consumer renews its lease. The lease is a record at the broker that says which of several
+/// consumers with the same id is active.
 pub const RENEW_EVERY: Duration = Duration::from_secs(4);
 
-/// How long a consumer stays active after it has sent the last record that renews its turn. Two renewals may fail in
-/// that time.
+/// How long a consumer stays active after it last sent a record to renew its lease. Two renewals may fail in that
+/// time.
 pub const VALID_FOR: Duration = Duration::from_secs(12);
 
-/// How long the active consumer must have renewed nothing before another consumer of its name takes over.
+/// How long the active consumer's lease must go without renewal before another consumer with the same id takes over.
 pub const TAKEN_OVER_AFTER: Duration = Duration::from_secs(18);
 
-/// How often a waiting consumer checks whether another consumer of its name is still active.
+/// How often a standby consumer checks whether another consumer with the same id is still active.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The maximum duration of one attempt to become or remain the active consumer.
@@ -86,7 +87,7 @@ struct Turn {
     /// The sequence number with which the record was stored.
     sequence: u64,
     instance: String,
-    /// Distinguishes the records that one consumer stores.
+    /// A number that distinguishes this record from the other lease records of the same consumer.
     attempt: u64,
     ended: bool,
 }
@@ -96,22 +97,22 @@ struct Turn {
 pub enum Step {
     /// This consumer is the active one.
     Ours {
-        /// Whether another consumer of the same name was active before, so that the state of this one is not the
-        /// newest.
+        /// Whether another consumer with the same id was active before. If so, this consumer's own state is out of
+        /// date.
         after_another: bool,
     },
     /// Another consumer of the same name is active.
     Others,
 }
 
-/// Makes a consumer the active one of its name, or finds out that another one is active.
+/// A lease that lets only one of several consumers with the same id be active at a time.
 pub struct Lease {
     config: ClientConfig,
     clock: SharedClock,
     topic: String,
     pattern: Pattern,
     instance: String,
-    /// The newest record of an active consumer, and when it was first read, by the monotonic clock.
+    /// The newest lease record, which names the active consumer, and the monotonic time at which it was first read.
     seen: Option<(Turn, u64)>,
     /// When this consumer last sent a record to become or remain active, by the monotonic clock.
     sent_ms: Option<u64>,
@@ -123,8 +124,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Creates the lease for one of the consumers with the id `consumer`. `instance` is a name that no other of them
-    /// has.
+    /// Creates the lease for a consumer with the id `consumer`. `instance` must be unique among all consumers with
+    /// that id.
     ///
     /// # Errors
     /// If the id cannot be part of a topic, because it contains `#`, for example.
@@ -169,7 +170,7 @@ impl Lease {
         self.timed(false).await
     }
 
-    /// Ends the time in which this consumer is active, so that another one can take over at once.
+    /// Releases the lease, so that another consumer with the same id can take over at once.
     ///
     /// # Errors
     /// [`LeaseError`]: another consumer then takes over only after [`TAKEN_OVER_AFTER`].
@@ -229,13 +230,14 @@ impl Lease {
         Ok(Step::Ours { after_another: !ours })
     }
 
-    /// Returns the sequence number for a turn if the log contains no earlier turn. It is above the sequence numbers of
-    /// all turns that were deleted from the log.
+    /// Returns the sequence number for a new lease record if the log contains no earlier one. The number is above the
+    /// sequence numbers of all lease records that were deleted from the log.
     async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
         let partitions = client.cluster().await?.partitions;
         let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // Only the partition that holds the turns counts. Another partition may start at a much higher offset. If the
-        // sequence numbers began there, later turns with normal numbers would be refused as too old.
+        // Only the start offset of the partition that holds the lease records is used. Another partition may start at
+        // a much higher offset. If the sequence numbers began there, later lease records with normal numbers would be
+        // refused as too old.
         let own = Partitioner::new(count).route(self.topic.as_bytes());
         let own = partitions.iter().find(|partition| partition.id == own);
         Ok(own.map_or(0, |partition| partition.start.0) + 1)
@@ -283,7 +285,8 @@ impl Lease {
         offset: Offset,
     ) -> Result<Turn, LeaseError> {
         let (pattern, partition) = (self.pattern.clone(), Some(partition));
-        // The broker that is asked may receive the record slightly later than the broker that stored it.
+        // The read waits for the record, because this broker may receive it slightly later than the broker that
+        // stored it.
         let wait_ms = 2_000;
         let request = FetchRequest { pattern, offset, partition, max: 1, wait_ms };
         let fetched = client.fetch(&request).await?;
@@ -312,7 +315,7 @@ pub enum Turns {
     Others,
     /// This consumer is active.
     Ours {
-        /// When this consumer must stop judging samples unless it has renewed its turn, in milliseconds of the
+        /// When this consumer must stop judging samples unless it has renewed its lease, in milliseconds of the
         /// monotonic clock.
         until_ms: u64,
         /// How many times this consumer has taken over from another consumer since this process was started.
@@ -353,8 +356,8 @@ pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: onesh
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // The record of a turn also lists the mutes and the rules that people added. If people change these, the
-            // turn is renewed at once, so that the web page soon shows the change.
+            // A lease record also lists the mutes and the rules that users added. If users change these, the lease is
+            // renewed at once, so that the web page soon shows the change.
             Ok(()) = lease.watching.changed(), if wait == RENEW_EVERY => {}
             _ = &mut stop => break,
         }

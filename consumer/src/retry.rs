@@ -37,8 +37,8 @@ fn patience() -> Patience {
     }
 }
 
-/// Sends all messages in a consumer's folder again that could not be delivered (dead letters). Those that fail again
-/// are kept, and the exit code is then 1.
+/// Resends all undelivered messages (dead letters) in a consumer's folder. Messages that fail again are kept, and
+/// the exit code is then 1.
 ///
 /// # Errors
 /// When the messages cannot be read, or no channel is set up.
@@ -137,8 +137,9 @@ async fn send(
     Ok(trouble)
 }
 
-/// Returns the undelivered messages (letters) whose alerts still have the reported state, according to the state file
-/// of their consumer. If that file does not exist, all messages of the consumer are returned.
+/// Removes outdated alerts from undelivered messages (letters), and returns the messages that are not empty then. An
+/// alert is outdated if the consumer's state file shows another state than the message reports. If that file does
+/// not exist, all messages of the consumer are returned.
 fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     let mut memories: BTreeMap<String, Option<Memory>> = BTreeMap::new();
     let mut left = Vec::new();

@@ -50,8 +50,8 @@ const TICK: Duration = Duration::from_millis(500);
 /// that time are processed again. A write and the acknowledgement to the brokers cost more than judging five seconds of
 /// samples.
 const TICKS_PER_WRITE: u32 = 10;
-/// When an alert must be written to the state file, at most this number of waiting records is processed first, so that
-/// several alerts share a write. This takes about a millisecond.
+/// The maximum number of waiting records that are processed before an alert is written to the state file. Processing
+/// them first lets several alerts share a write, and takes about a millisecond.
 const BATCH_MAX: usize = 256;
 /// How long the shutdown waits for outstanding replies from delivery services and the broker.
 const ANSWERS_GRACE: Duration = Duration::from_secs(2);
@@ -179,17 +179,18 @@ struct Shell {
     clock: SharedClock,
     moments: Moments,
     engine: Engine,
-    /// The task that makes this consumer the active one of its name, or `None` for a consumer that stores nothing and
-    /// is always active.
+    /// The task that acquires and renews the lease, which lets only one of several consumers with the same id be
+    /// active. `None` for a consumer that stores nothing and is always active.
     turn: Option<Turn>,
-    /// The subscription to the topics. It is opened when this consumer becomes the active one of its name.
+    /// The subscription to the topics. It is opened when this consumer becomes the active one among the consumers with
+    /// the same id.
     subscription: Option<Subscription>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
     /// An event of the subscription that waits, because it arrived while no records could be processed.
     held: Option<SubscriptionEvent>,
     connected: bool,
-    /// How often this consumer began to work after another consumer of its name had been active.
+    /// How many times this consumer has taken over from another consumer with the same id.
     others: u32,
     said_waiting: bool,
     /// The last logged summary of what is watched, and the time from the start until it was logged.
@@ -250,9 +251,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Processes an event of the subscription if records may be processed (`holds`). Otherwise keeps the event until
-    /// they may. The caller has checked this before it waited for the event, but the process may have been suspended
-    /// for a long time since.
+    /// Processes an event of the subscription if the consumer may process records now (see `holds`). Otherwise keeps
+    /// the event for later. The caller made the same check before it waited for the event, but the process may have
+    /// been suspended for a long time since.
     async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
         if self.holds() {
             return self.on_subscription(event).await;
@@ -290,9 +291,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Prepares to read the records that were stored while this consumer was not connected. The broker may want to
-    /// begin at records that this consumer has already processed. Then either the broker did not receive the
-    /// acknowledgement in time, or its log is a different one.
+    /// Prepares to read the records that were stored while this consumer was not connected. The broker's start
+    /// positions may lie before records that this consumer has already processed. In that case, either the broker did
+    /// not receive the acknowledgement in time, or its log was replaced by another log.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let ends = self.ends().await;
         self.engine.read_backlog(&ends);

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 /// The field that a rule compares if the rule names no field. Source: MONITORING.md.
 pub const VALUE: &str = "value";
 
-/// The time between two samples of a topic whose samples do not contain it. Source: MONITORING.md.
+/// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: MONITORING.md.
 pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// A measured sample.

@@ -15,7 +15,8 @@ pub(crate) enum TakeoverError {
     Pattern(#[from] PatternError),
 }
 
-/// The topics whose missing samples cause an alert if a container's label asks for it.
+/// The pattern of the containers' `state` topics. A container's label can ask for an alert when its topic receives no
+/// samples.
 const STATES: &str = "metrics/docker/+/+/state";
 
 /// Reads the records that another consumer named `consumer` has stored. `awaited` matches the topics whose missing
@@ -35,7 +36,8 @@ pub(crate) async fn read(
     }
     heard.retain(|message| followed.iter().any(|it| it.matches(message.topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
-    // Actions are written by people, and deliveries are messages to people, so there are few of both.
+    // All records of users' actions and of message deliveries are fetched. There are few of them, because each
+    // is written by a person or describes a message to a person.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;

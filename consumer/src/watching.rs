@@ -36,7 +36,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Whether both have the same numbers of machines, containers and rules, and the same channels.
+    /// Whether `self` and `other` have the same numbers of machines, containers and rules, and the same channels.
     #[must_use]
     pub fn is_alike(&self, other: &Self) -> bool {
         let all = |it: &Self| (it.machines, it.containers, it.rules, it.channels.clone());

@@ -149,8 +149,8 @@ async fn each_of_several_webhooks_is_sent_what_its_service_wants() {
     let requests = requests(&server).await;
     let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
     assert_eq!((requests[0].url.path(), &body(0)["chat_id"]), ("/bot7/sendMessage", &"9".into()));
-    // The URL of the request ends with a name for the message. If the message is sent again, the
-    // name is the same, so Matrix accepts the message only once.
+    // The URL of the request ends with the unique name of the message. A repeated request has the
+    // same name, so the chat service Matrix accepts the message only once.
     let name = "c1-7%202026-11-21T02:52:12Z";
     assert_eq!(requests[1].url.path(), format!("/{room}/{name}"));
     assert_eq!(requests[1].headers["authorization"], "Bearer T");

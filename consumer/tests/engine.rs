@@ -189,8 +189,9 @@ impl Stage {
         std::iter::from_fn(|| self.announcements.try_recv().ok()).map(|a| a.sequence).collect()
     }
 
-    /// Returns the states of alerts, or the statuses of messages, that were sent to the broker
-    /// since the last call under topics with this prefix. Drops the other records.
+    /// Reads the records that were sent to the broker since the last call. For each record whose
+    /// topic begins with `prefix`, returns the state of its alert or the status of its message.
+    /// Drops the other records.
     fn recorded(&mut self, prefix: &str) -> Vec<String> {
         let records = self.records(prefix);
         let said = |record: &Value| {
@@ -860,8 +861,8 @@ fn a_label_that_says_off_silences_the_general_rule_and_a_wrong_one_leaves_it() {
     stage.engine.commit(NOW_MS);
     let topics: Vec<_> = stage.rung().into_iter().map(|o| o.notice.alert.topic).collect();
     assert_eq!(topics, ["metrics/docker/p/db/memory"; 2]);
-    // The label `off` is removed while the value is beyond the limit of the rule in the rules file.
-    // That rule applies again.
+    // The label that switched off the memory rule of the rules file is removed. That rule applies
+    // again, and the value is beyond its limit.
     stage.payload("info/docker/p/web", 4, info("").as_bytes());
     stage.sample(WEB, 5, 0, 99.0);
     stage.engine.commit(NOW_MS);
@@ -1105,7 +1106,7 @@ fn the_end_of_what_has_no_more_samples_is_told_when_the_mute_ends() {
 }
 
 /// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The messages that
-/// waited for its end are then sent.
+/// waited for the end of the mute are then sent.
 #[test]
 fn an_unmute_brings_forward_an_end_and_a_reminder_that_waited_for_the_mute() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1392,9 +1393,8 @@ fn without_repeats(mut all: Vec<String>) -> Vec<String> {
     all
 }
 
-/// All channels that reported that an alert fires also report that it is over. The fallback channel
-/// reports the end only once, even if the e-mail about the end cannot be delivered for a while
-/// either.
+/// Each channel that reported the beginning of an alert also reports its end. The fallback channel
+/// reports the end only once, even if the e-mail about the end is delayed too.
 #[test]
 fn who_was_told_instead_is_told_the_end_too() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1578,7 +1578,8 @@ fn a_channel_that_is_out_takes_no_room_from_another() {
     let memory = Memory::new("c1", NOW_MS);
     let stage = Stage::started(folder.path(), None, memory, rules, 0, vec![anna()], NOW_MS);
     let mut stage = stage.begun(NOW_MS);
-    // Causes as many e-mails as may wait for one channel. Each contains one alert.
+    // Fills the queue of the e-mail channel with the maximum number of messages. Each contains one
+    // alert.
     for n in 0..256 {
         stage.sample(&format!("metrics/docker/m{n}/cpu"), n, 0, 90.0);
         stage.engine.commit(NOW_MS);
@@ -1767,8 +1768,8 @@ fn a_container_that_had_failed_before_rings_with_its_exit_code_too() {
     assert!(records.len() > 1 && records.iter().all(said), "{records:?}");
 }
 
-/// Each story, such as `90 10 …`, is a list of steps. A number is a sample; the limit is 80. `…`
-/// means that the waiting messages are sent.
+/// Each test case, such as `90 10 …`, is a list of steps. A number is the value of a sample, and
+/// the rule's limit is 80. `…` means that the waiting messages are sent.
 #[test]
 fn a_message_tells_how_things_stand_when_it_is_sent() {
     use Kind::{Fired, Resolved};
@@ -1808,8 +1809,8 @@ fn a_message_tells_how_things_stand_when_it_is_sent() {
     }
 }
 
-/// One reminder is due before the message about its alert is sent, and one before the message about
-/// the end is sent. Neither is added to these messages.
+/// A reminder becomes due while the message about the beginning of its alert still waits. Another
+/// becomes due before the message about the end is sent. Neither is added to these messages.
 #[test]
 fn a_reminder_is_no_second_alert_in_a_message() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -2059,7 +2060,8 @@ fn a_forgotten_machine_has_no_alerts_until_it_sends_again() {
     stage.engine.commit(NOW_MS);
     let told = said(&stage.rung());
     assert!(told.len() == 2 && told.iter().all(|(_, text)| text.contains("forgotten")), "{told:?}");
-    // The silence of a forgotten machine causes no alert, not even after the consumer is restarted.
+    // A machine that a user has removed from monitoring causes no alert about missing samples, not
+    // even after the consumer is restarted.
     for restarted in [false, true] {
         if restarted {
             drop(stage);
@@ -2203,9 +2205,9 @@ fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
     assert_eq!(stage.deliver(NOW_MS), 2, "the end of the alert");
 }
 
-/// One record says that a machine is gone. The samples of the machine's containers are in other
-/// partitions, so samples that are older than this record may arrive after it. They must be
-/// ignored.
+/// A record says that a machine was removed from monitoring. The samples of the machine's
+/// containers are in other partitions, so samples that are older than this record may arrive after
+/// it. They must be ignored.
 #[test]
 fn what_a_forgotten_machine_sent_before_is_not_judged_after_it() {
     let folder = tempfile::tempdir().expect("a folder");

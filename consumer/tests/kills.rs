@@ -38,8 +38,8 @@ fn seed() -> u64 {
     std::env::var("KILLS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(now_ms)
 }
 
-/// Returns the next random number (xorshift64), from which the moments are computed at which the
-/// consumer is killed. The same seed gives the same numbers.
+/// Returns the next random number (xorshift64). The test uses these numbers to choose when to kill
+/// the consumer. The same seed gives the same numbers.
 fn draw(state: &mut u64) -> u64 {
     *state ^= *state << 13;
     *state ^= *state >> 7;
@@ -47,8 +47,9 @@ fn draw(state: &mut u64) -> u64 {
     *state
 }
 
-/// Returns whether a WhatsApp message reports this change (`mark` or `word`) about a machine,
-/// either as its only alert or in one of several lines.
+/// Returns whether a WhatsApp message reports a certain change of an alert about `machine`. The
+/// change is recognized by `mark` in a message with a single alert, and by `word` at the start of a
+/// line in a message with several alerts.
 fn says(body: &str, mark: &str, word: &str, machine: &str) -> bool {
     let alone = body.contains(mark) && !body.contains(" alerts\n") && body.contains(machine);
     alone || body.lines().any(|line| line.starts_with(word) && line.contains(machine))
@@ -69,9 +70,9 @@ async fn told(webhook: &MockServer) -> BTreeMap<(String, String), BTreeSet<Strin
     told
 }
 
-/// The consumer is killed 30 times, each time while one alert begins and another ends. Everything
-/// that has an identity must exist exactly once: a message at Twilio, a key at the webhook, a
-/// record at the broker.
+/// The consumer is killed 30 times, each time while one alert begins and another ends. Each change
+/// must result in exactly one message at Twilio, one idempotency key at the webhook, and one record
+/// at the broker.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_moment_of_a_kill_loses_or_doubles_a_message_or_a_record() {
     let seed = seed();
@@ -167,7 +168,8 @@ impl Scene {
     fn open(rules: &str, args: &[&str], env: &[(&'static str, &str)]) -> Self {
         let folder = || tempfile::tempdir().expect("a folder");
         let (broker, here, there) = (FakeBroker::start(), folder(), folder());
-        // Both consumers read this file. It is in `there`, so that it remains if `here` is lost.
+        // Both consumers read this file. It is in the second machine's folder (`there`), so that it
+        // remains if the first machine's folder (`here`) is lost.
         let file = there.path().join("rules.toml");
         std::fs::write(&file, rules).expect("written");
         let always = ["--rules", file.to_str().expect("text")];
@@ -182,8 +184,8 @@ impl Scene {
         Consumer::start(&self.broker, folder.path(), &args, &env)
     }
 
-    /// Starts two consumers. The first one works, and the second one waits for the end of the
-    /// first.
+    /// Starts two consumers with the same id. The first is active, and the second waits to take
+    /// over.
     async fn two(&self) -> (&FakeBroker, Consumer, Consumer) {
         let first = self.start(&self.here);
         until("registered", || self.broker.log().registrations == 1).await;
@@ -244,7 +246,8 @@ async fn silence_that_begins_before_another_takes_over_is_told() {
     assert_eq!(broker.announced("silent"), ["firing"], "no alert about host3");
 }
 
-/// A consumer that was suspended for so long that another one took over judges no further records.
+/// A consumer is suspended until another consumer has taken over. When it resumes, it must judge no
+/// further records.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_was_stopped_for_too_long_ends_instead_of_ringing_twice() {
     let scene = Scene::open(RULES, &[], &[]);

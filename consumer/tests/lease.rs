@@ -1,5 +1,5 @@
-//! Tests of the records (turns) by which consumers of the same name agree at a broker which one of
-//! them is active.
+//! Tests of the lease: the records at a broker that decide which of several consumers with the same
+//! id is active.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod support;
@@ -18,8 +18,8 @@ fn lease(broker: &FakeBroker, instance: &str) -> Lease {
 }
 
 /// The partition of the samples starts at a high offset, because its oldest records were deleted.
-/// The records that make a consumer the active one are in another partition, which is nearly empty.
-/// They must not take their sequence numbers from the first partition.
+/// The lease records, which say which consumer is active, are in another, nearly empty partition.
+/// Their sequence numbers must not be derived from the start offset of the samples' partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_keeps_its_turn_where_another_partition_begins_far_beyond_that_of_the_turns() {
     let broker = FakeBroker::start();

@@ -9,8 +9,8 @@ use aklight_consumer::rules::{Audience, Change, Condition, DEFAULTS, Kind, Rule,
 use aklight_consumer::sample::Sample;
 use proptest::prelude::*;
 
-/// The time at which each test begins. It is so long after 1970 that years can be subtracted from
-/// it.
+/// The time at which each test begins, in Unix milliseconds. It is large enough that tests can
+/// subtract years from it.
 const START_MS: u64 = 1_795_229_527_000;
 
 fn rule(conditions: &str) -> Rule {
@@ -18,8 +18,8 @@ fn rule(conditions: &str) -> Rule {
     file::parse(Path::new("test"), &text).expect("a right rule").list.remove(0)
 }
 
-/// Judges a sample with these fields, which was measured at `at_ms`, by a rule. Changes nothing if
-/// the rule ignores the sample.
+/// Judges one sample by a rule. The sample has the given fields and was measured at `at_ms`.
+/// Changes nothing if the rule ignores the sample.
 fn judge(
     rule: &Rule,
     state: &TopicState,
@@ -56,7 +56,8 @@ fn story(conditions: &str, script: &str) {
     story_of(1_000, conditions, script);
 }
 
-/// Plays a script (see `story`) whose samples say that they are measured at this interval.
+/// Plays a test script (see the function `story`). Its samples state `interval_ms` as their
+/// sampling interval.
 fn story_of(interval_ms: u64, conditions: &str, script: &str) {
     let rule = rule(conditions);
     let mut state = TopicState::default();
@@ -143,7 +144,7 @@ fn without_for_the_first_sample_fires_and_without_clear_the_first_other_one_clea
 fn a_load_that_dips_is_a_load_where_the_mean_counts() {
     let mut script = String::new();
     for second in 0..=180_u64 {
-        // The load is 0 in one of five seconds, and always after two minutes.
+        // For the first two minutes, the load is 0 in every fifth second. After that it stays 0.
         let value = if second >= 120 || second % 5 == 4 { 0 } else { 100 };
         let said = match second {
             60 => "fired, everyone",
@@ -294,7 +295,7 @@ fn a_clock_that_is_set_at_the_source_holds_nothing_and_hurries_nothing() {
 }
 
 /// Timers are not exact, so samples that are measured every minute are a little more or less than a
-/// minute apart. They still count as an unbroken run.
+/// minute apart. A condition that all of them meet still counts as holding without interruption.
 #[test]
 fn a_run_of_seldom_samples_is_unbroken() {
     story_of(
@@ -477,8 +478,8 @@ proptest! {
         prop_assert!(told <= 1, "{told} changes");
     }
 
-    /// A rule fires if and only if the value has been beyond the threshold in every sample for as
-    /// long as its key `for` says.
+    /// A rule fires if and only if the value has been beyond the threshold in every sample for the
+    /// duration in the rule's key `for`.
     #[test]
     fn it_fires_exactly_when_the_threshold_held_for_the_whole_of_for(
         samples in prop::collection::vec((60.0..100.0_f64, 100..3000_u64), 1..200),

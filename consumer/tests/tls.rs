@@ -27,7 +27,8 @@ fire = "> 80"
 notify = ["email", "webhook"]
 "#;
 
-/// Returns the address of a mail server as users write it for one kind of protection.
+/// A function that turns the socket address of a mail server into the URL that a user would write.
+/// The form of the URL selects how the connection is protected, for example by STARTTLS.
 type Address = fn(SocketAddr) -> String;
 
 const TLS: Address = |at| format!("smtps://localhost:{}", at.port());

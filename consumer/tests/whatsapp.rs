@@ -55,8 +55,8 @@ fn settings(base_url: &str, content_sid: Option<&str>) -> Settings {
 
 fn notice(id: u64) -> Notice {
     let alert = Alert {
-        // Each message has an alert of its own, because a later message about the same alert would
-        // change one that waits.
+        // Each message is about a different alert. Otherwise a later message would update an earlier
+        // message that still waits to be sent.
         topic: format!("metrics/docker/web{id}/cpu"),
         value: 93.14,
         limit: "> 80".to_owned(),

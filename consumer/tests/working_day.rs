@@ -66,7 +66,7 @@ fn disk_used(second: u64) -> f64 {
     }
 }
 
-/// Returns all samples of a second.
+/// Returns all samples that are measured at the given second of the day.
 fn samples(second: u64) -> Vec<(String, Value)> {
     let mut all = vec![
         (

@@ -18,9 +18,9 @@ const TEST_TIME: Duration = Duration::from_secs(5);
 /// cover both valid lines and lines that are too long.
 const LINE_BYTES_MAX: usize = 64;
 
-/// Returns the lines of a stream. Checks that they are the same, whether they are taken one by one,
-/// or the stream arrives in two parts and all lines of a part are taken at once. The value of the
-/// first byte says where the stream is cut.
+/// Splits a stream into lines in two ways, checks that the results are equal, and returns the
+/// lines. The first way takes the lines one by one. The second way feeds the stream in two parts
+/// and takes all lines of a part at once. The value of the first byte says where the stream is cut.
 fn lines(stream: &[u8]) -> Vec<Line> {
     let cut = stream.first().map_or(0, |at| usize::from(*at)).min(stream.len());
     let (before, after) = stream.split_at(cut);
@@ -83,7 +83,7 @@ fn bodies() {
         let read: Vec<_> = Records::new(bytes, 1_000).collect();
         assert!(read.iter().rev().skip(1).all(Result::is_ok), "an error is the last");
         let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        // Records whose times go back can be read, but are never written.
+        // The decoder accepts records whose timestamps decrease, but such records are never written.
         if !records.is_sorted_by_key(|record| record.time_us) {
             return;
         }

@@ -54,12 +54,12 @@ pub(crate) fn assemble(
     let size = open.summary().size;
     let is_dirty = synced < size;
     if report.lost_end.is_none() && end > hint.acknowledged {
-        // The note of where the log ends is synced only from time to time, so it may be older than the last
-        // acknowledged entry. All entries that were found count as acknowledged from now on, so that a later loss is
-        // detected.
+        // The file `committed` records where the log ends. It is synced only from time to time, so it may lag behind
+        // the last acknowledged entry. All entries that recovery found count as acknowledged from now on, so that a
+        // later loss is detected.
         hint.acknowledged = end;
-        // If the entries that were found are synced only later, the note of where the log ends need not be synced now
-        // either.
+        // If the entries that recovery found are not synced yet, the file `committed`, which records where the log
+        // ends, need not be synced now either.
         let noted = hint_slots.write(&hint.encode());
         let noted = noted.and_then(|()| if is_dirty { Ok(()) } else { hint_slots.sync() });
         if let Err(error) = noted {

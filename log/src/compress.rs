@@ -44,9 +44,10 @@ pub struct Compressed {
 }
 
 impl Log {
-    /// Compresses the oldest sealed segment that is not compressed yet, ends at or before `upto`, and becomes small
-    /// enough to be worth it (see `compressed`). The caller guarantees that entries up to `upto` will not be truncated.
-    /// The call takes as long as reading the segment twice and writing a part of it. The writer continues meanwhile.
+    /// Compresses the oldest sealed segment that qualifies. A segment qualifies if it is not compressed yet, ends at or
+    /// before `upto`, and would shrink enough (see the module `compressed`). The caller guarantees that entries up to
+    /// `upto` will not be truncated. The call reads the segment twice and writes the smaller copy. The log's writer
+    /// continues meanwhile.
     ///
     /// # Errors
     /// Errors of the file system. The segment is then unchanged. A full disk is not an error.
@@ -117,8 +118,8 @@ impl Shared {
     /// segment is damaged.
     fn will_come_to(&self, segment: &Segment) -> io::Result<Option<u64>> {
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-        // The recorded damages are checked here, because reading the segment does not reveal entries that are missing
-        // after its end.
+        // The list of known damage is checked here, because reading the segment would not reveal that entries are
+        // missing between its end and the next segment.
         if !segment.damages.lock().is_empty() {
             return Ok(None);
         }

@@ -38,7 +38,7 @@ use crate::format::MAGIC as BATCH_MAGIC;
 /// one or two blocks that hold it (docs/scaling.md).
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The maximum number of blocks that one call decodes. Most readers ask for this much at once.
+/// The maximum number of blocks that one call decodes. Most read requests have about the size of that many blocks.
 const BLOCKS_AT_ONCE: u64 = 16;
 
 /// The magic number. A single flipped bit cannot turn it into the magic number of a batch.
@@ -143,7 +143,8 @@ struct CompressedFile {
     /// The position of the table that says where each block begins; `None` if the end of the file is damaged.
     table_at: Option<u64>,
     blocks_end: u64,
-    /// Where each block begins, found by a search after the table proved wrong.
+    /// The position of each block, found by scanning the file. Set only if the file's table of block positions has
+    /// turned out to be wrong.
     found: OnceLock<Vec<Option<u64>>>,
 }
 
@@ -167,8 +168,8 @@ impl CompressedFile {
         Ok(places.chain((!has_next).then_some(self.blocks_end)).collect())
     }
 
-    /// Returns how many bytes are stored of the block that begins at `place`; `None` if the block with the number
-    /// `block` does not begin there.
+    /// Returns the stored (compressed) size of the block with the number `block`, which is expected at the file
+    /// position `place`. Returns `None` if that block does not begin there.
     fn stored_at(&self, place: u64, block: u64) -> io::Result<Option<usize>> {
         let room = self.blocks_end.checked_sub(place.saturating_add(BLOCK_HEAD_BYTES as u64));
         let Some(room) = room else { return Ok(None) };
@@ -177,8 +178,8 @@ impl CompressedFile {
         Ok(self.stored_len(&head, block).filter(|stored| *stored as u64 <= room))
     }
 
-    /// Returns how many bytes are stored of a block according to its header `head`; `None` if this is not the header of
-    /// that block.
+    /// Reads the stored (compressed) size of a block from the block header `head`. Returns `None` if `head` is not the
+    /// header of the block with the number `block`.
     fn stored_len(&self, head: &[u8], block: u64) -> Option<usize> {
         let len = self.len_of(block);
         let stored = number(head.get(8..)?) as usize;
@@ -209,7 +210,7 @@ impl CompressedFile {
         Ok(self.found.get_or_init(|| found))
     }
 
-    /// Decodes a block that is not at the position that the table in the file gives.
+    /// Decodes a block whose position in the file's table of blocks is wrong or missing.
     fn decode_lost(&self, block: u64, into: &mut [u8]) -> io::Result<()> {
         let all = self.find_all()?;
         let place = usize::try_from(block).ok().and_then(|block| *all.get(block)?);
@@ -329,8 +330,9 @@ mod tests {
         Path::new(PATH).with_extension("7.new")
     }
 
-    /// Returns the content of a file, and a disk with a compressed copy of it. Most runs repeat one
-    /// byte, which compresses well. The others hold noise, which does not.
+    /// Returns the content of a file, and a disk with a compressed copy of it. The content consists
+    /// of `runs`, each given as a byte and a length. Most runs repeat their byte, which compresses
+    /// well. Runs of a byte below 16 hold random bytes instead, which do not compress.
     fn made(runs: &[(u8, usize)]) -> (Vec<u8>, MemoryDisk) {
         let mut content = Vec::new();
         for (byte, len) in runs {

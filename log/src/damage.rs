@@ -13,7 +13,7 @@ use crate::report::Damage;
 use crate::scan::{Next, next_good, read_rest};
 
 /// The maximum number of copies of damaged bytes for one position in a segment. There are several if the segment was
-/// mended and then damaged again.
+/// repaired and then damaged again.
 const COPIES_MAX: u32 = 100;
 
 /// Copies a stretch of a segment to a file next to it and returns the path of the copy. If that fails, it returns the
@@ -76,7 +76,7 @@ fn read_whole(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// A broken place in a segment.
+/// A position in a segment at which the data is damaged.
 pub(crate) struct Broken<'a> {
     pub disk: &'a dyn Disk,
     pub segment: &'a Path,

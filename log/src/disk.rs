@@ -99,8 +99,8 @@ pub trait DiskFile: Send + Sync {
     /// Returns the file system's error.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
 
-    /// Returns where the next bytes other than zeros may begin, from a position on; `None` if only zeros follow. If the
-    /// disk cannot determine this, it returns the position itself.
+    /// Returns the first position at or after `at` where non-zero bytes may begin; `None` if only zeros follow. If the
+    /// disk cannot determine this, it returns `at`.
     ///
     /// # Errors
     /// Returns the file system's error.

@@ -61,7 +61,7 @@ pub enum LogError {
         /// The term of the new entry.
         got: Term,
     },
-    /// An entry has records, but is of a kind that has none.
+    /// An entry contains records, although its kind does not allow records.
     #[error("entry {0} contains records, but entries of its kind have none")]
     NoRecordsInKind(RaftIndex),
     /// The body of an entry is longer than the format allows.

@@ -46,7 +46,7 @@ pub(crate) const MAGIC: [u8; 4] = *b"AKB1";
 
 const VERSION: u8 = 1;
 
-/// The position in the header from which on the checksum covers the bytes.
+/// The position of the first header byte that the checksum covers.
 const CRC_FROM: usize = 8;
 
 /// The kind of a batch, which tells what its body holds.

@@ -42,8 +42,8 @@ use topics::{Postings, Topics};
 /// entry in the index takes a thousandth of its size.
 pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
 
-/// The maximum time, in microseconds, by which a pause between two records increases the age of the earlier ones. A
-/// longer pause may also come from a wrong clock, and a wrong clock must not make retention remove records.
+/// The maximum time, in microseconds, that a gap between the timestamps of two records adds to the age of the earlier
+/// records. A longer gap may come from a wrong clock, and a wrong clock must not make retention remove records.
 pub(crate) const PAUSE_US_MAX: u64 = 10 * 60 * 1_000_000;
 
 const MAGIC: [u8; 4] = *b"AKI1";
@@ -53,8 +53,8 @@ const VERSION_WITH_PARTS: u64 = 2;
 /// The length of the magic number and the checksum in bytes.
 const SIDECAR_HEADER_BYTES: usize = 8;
 
-/// The topic of records in a batch whose body cannot be decoded. Real topics are never empty, so this name is free.
-/// Every search matches it.
+/// The placeholder topic for the records of a batch whose body cannot be decoded. It cannot clash with a real topic,
+/// because real topics are never empty. Every search matches it.
 const UNKNOWN_TOPIC: &str = "";
 
 /// The key figures of a segment.
@@ -92,7 +92,8 @@ impl Summary {
     }
 }
 
-/// Returns the time between two records as it counts for the age of earlier records: at most `PAUSE_US_MAX`.
+/// Returns the time between two records, limited to `PAUSE_US_MAX`. Retention adds this time to the age of the
+/// earlier records.
 pub(crate) fn pause_us(before_us: u64, after_us: u64) -> u64 {
     after_us.saturating_sub(before_us).min(PAUSE_US_MAX)
 }
@@ -110,7 +111,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Whether the block begins with a batch. Other blocks begin within one.
+    /// Whether the block begins at the start of a batch, and not in the middle of a batch.
     const fn begins_batch(&self) -> bool {
         match &self.part {
             Some(part) => part.at > self.position,

@@ -40,7 +40,7 @@ impl IndexCache {
                 return Ok(index);
             }
         }
-        // Two readers may do this at the same time. Both get a correct index.
+        // Two readers may load the same index at the same time. Both get a correct index.
         let summary = segment.summary();
         let stored = sidecar::read(disk, &segment.path)?;
         let index = match stored.filter(|index| *index.summary() == summary) {

@@ -42,7 +42,7 @@ use crate::writer::{Done, Op};
 /// The maximum length of a vote in bytes: two numbers and a flag, with room to spare.
 pub const VOTE_BYTES_MAX: usize = 64;
 
-/// The maximum length, in bytes, of the note in which the caller saves how far it has committed.
+/// The maximum length, in bytes, of the committed position that the caller saves with `save_committed`.
 pub const COMMITTED_BYTES_MAX: usize = 64;
 
 /// A segmented append log. Clones share it. Dropping the last one closes it.
@@ -134,7 +134,8 @@ impl Log {
         self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }
 
-    /// Appends batches. `shortcut` may do the operation itself, and returns the operation that must still be queued.
+    /// Appends batches. The function `shortcut` may run the append operation in the calling thread. It returns the
+    /// operation that must still be queued, if any.
     fn append_in_order(
         &self,
         batches: Vec<Batch>,
@@ -182,8 +183,8 @@ impl Log {
         Ok(self.inner.shared.marks.lock().vote.clone())
     }
 
-    /// Saves a note of how far the caller has committed. The caller chooses its format; it has at most
-    /// [`COMMITTED_BYTES_MAX`] bytes. The note is written soon, without a sync. The call does not wait.
+    /// Saves how far the caller has committed. The caller chooses the format of `bytes`, whose length is at most
+    /// [`COMMITTED_BYTES_MAX`]. The bytes are written soon, without a sync. The call does not wait.
     pub fn save_committed(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
         let was_new = {
@@ -281,7 +282,8 @@ impl Log {
         self.attend(queued);
     }
 
-    /// Whether a read found damage that was not found when the log was opened. The next opening will find it.
+    /// Whether a read found damage that was not found when the log was opened. The damage will be reported when the
+    /// log is opened again.
     #[must_use]
     pub fn has_found_damage(&self) -> bool {
         self.inner.shared.found_damage.load(Ordering::Relaxed)
@@ -326,9 +328,9 @@ impl Log {
         self.inner.shared.read_indexes(from, to, bytes_max)
     }
 
-    /// Reads only the part of a large batch that holds an offset, if the part ends by `to`. This is for callers that
-    /// look for a few records among many. Returns `None` if there is no such part or it cannot be read. The caller then
-    /// reads the whole batch.
+    /// Reads only the part of a large batch that holds the offset `at`, if that part ends at or before `to`. This is
+    /// for callers that look for a few records among many. Returns `None` if there is no such part or it cannot be
+    /// read. The caller then reads the whole batch.
     #[must_use]
     pub fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         self.inner.shared.read_part(at, to)
@@ -348,8 +350,9 @@ impl Log {
         self.inner.shared.read_offsets(from, to, bytes_max)
     }
 
-    /// Returns a lower bound of the first offset from `from` up to `to` that has a wanted topic; `to` if there is none.
-    /// Only the indexes are used. Damage counts as a match, so that the reader learns of it.
+    /// Searches the offsets between `from` and `to` for the first record with a wanted topic. Returns a lower bound
+    /// of its offset, or `to` if there is no such record. Only the indexes are used. Damage counts as a match, so
+    /// that the reader notices the damage.
     pub fn next_with_topics(
         &self,
         from: Offset,
@@ -374,8 +377,9 @@ impl Log {
         self.inner.shared.times()
     }
 
-    /// Returns the offset of the first record from `from` on that is not older than `time_us`; the log's end if all are
-    /// older. Timestamps are in order only within a range that [`Self::times`] returns, so search each range by itself.
+    /// Returns the offset of the first record at or after `from` that is not older than `time_us`, or the log's end
+    /// if all are older. Timestamps are in order only within a range that [`Self::times`] returns, so search each
+    /// range separately.
     #[must_use]
     pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
         self.inner.shared.offset_at_time(from, time_us)

@@ -46,12 +46,12 @@ pub(crate) fn decode_point(bytes: &[u8]) -> Option<Point> {
     })
 }
 
-/// A note of how far the log was acknowledged and committed, which may be out of date.
+/// The content of the file `committed`: how far the log was acknowledged and committed. It may be out of date.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Hint {
     /// The last entry that was acknowledged.
     pub acknowledged: Option<Point>,
-    /// The bytes in which the caller noted how far it has committed, if it did.
+    /// How far the caller has committed, in the caller's own format. `None` if the caller has not saved this.
     pub committed: Option<Vec<u8>>,
 }
 

@@ -55,16 +55,17 @@ use fit::{Fit, fit, nothing_in};
 use holes::{Hole, first_index, holes_of};
 use patch::{Insert, Written};
 
-/// The result of [`mend`]: what was mended, and what was not because its entries are missing.
+/// The result of [`mend`]: the damage that was repaired, and the damage that remains because no entries were
+/// given for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MendReport {
-    /// The damaged stretches that can be read again, and those that were removed because they were after the
-    /// [`replaced`](Self::replaced) entry.
+    /// The damaged ranges that can be read again, and the damaged ranges that were removed because they came after
+    /// the [`replaced`](Self::replaced) entry.
     pub mended: Vec<Damage>,
     /// The first readable entry that was removed, with everything after it. It was never committed, and other entries
     /// have replaced it since.
     pub replaced: Option<RaftIndex>,
-    /// The damaged or missing stretches that remain. If no entries were given, this is everything that the log lacks.
+    /// The damaged or missing ranges that remain. If no entries were given, these are all ranges that the log lacks.
     pub left: Vec<Damage>,
     /// The first entry that the log has, or should have.
     pub first: RaftIndex,
@@ -72,7 +73,7 @@ pub struct MendReport {
     pub lost_end: Option<LostEnd>,
 }
 
-/// Why a log could not be mended. Nothing was changed, unless the variant says otherwise.
+/// The reason why a log could not be repaired. Nothing was changed, unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum MendError {
     /// The log could not be opened.
@@ -89,7 +90,7 @@ pub enum MendError {
         #[source]
         source: io::Error,
     },
-    /// The given entries are not missing.
+    /// The log does not lack the entries that were given for the repair.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
     /// The first given entry differs from the log's own, so it is unknown up to which entry the two logs are the same.
@@ -131,12 +132,16 @@ pub enum MendError {
     },
 }
 
-/// Fills holes (ranges of missing entries) of a closed log with committed entries from another broker's copy. Each hole
-/// to be mended needs its own run of entries: the entry before the hole (if there is one), all entries of the hole, and
-/// the entry after the hole if that entry is committed. A run may begin earlier. The module's documentation explains
-/// the reasons. If no runs are given, the whole log is read and its holes are reported. No entry before `committed` is
-/// removed, whatever is given. If the entry before a hole is before `committed`, it need not be given. A run that does
-/// not fit is ignored, together with the runs after it. It is an error only if it is the first run.
+/// Fills holes (ranges of missing entries) of a closed log with committed entries from another broker's copy.
+///
+/// Each hole to be filled needs its own run of consecutive entries: the entry before the hole (if there is one),
+/// all entries of the hole, and the entry after the hole if that entry is committed. The module's documentation
+/// explains the reasons. A run may begin earlier. The entry before a hole may be left out if it comes before
+/// `committed`.
+///
+/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever
+/// removed. A run that does not fit is ignored, together with the runs after it. If the first run does not fit,
+/// the call fails.
 ///
 /// # Errors
 /// When the log is open, cannot be read or written, or when the entries do not fit.
@@ -156,7 +161,7 @@ pub fn mend(
         match hole.ok_or(MendError::NoHole(first)).and_then(|h| fit(&found, h, run, committed)) {
             Ok(more) => fits.extend(more),
             Err(error) if fits.is_empty() => return Err(error),
-            // The given entries for earlier holes can still be used.
+            // This run of entries does not fit, but the runs for earlier holes can still be used.
             Err(_) => break,
         }
     }
@@ -226,7 +231,8 @@ impl Mending<'_> {
         self.put_in_place(&written, gone)
     }
 
-    /// Decides which file the entries go into, and counts the existing segments up to that position.
+    /// Decides which file the entries go into. Also returns the number of existing segments up to that position in
+    /// the log.
     fn place<'b>(&self, fit: &'b Fit<'_>) -> Result<(Insert<'b>, usize), MendError> {
         let damage = &fit.damage;
         let segments = &self.found.segments;

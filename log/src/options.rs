@@ -7,8 +7,8 @@ use std::time::Duration;
 pub enum Fsync {
     /// Batches are synced before they are acknowledged. They survive a power loss.
     Always,
-    /// The next sync begins at the latest this long after the previous one. Batches are acknowledged once they are
-    /// written. They survive the death of the process.
+    /// The given duration is the maximum interval between two syncs. Batches are acknowledged once they are written.
+    /// They survive a crash of the process.
     Interval(Duration),
     /// The log syncs only when a segment is full, at a checkpoint, a truncation or a purge, and when the log is closed.
     /// Batches are acknowledged once they are written.
@@ -48,8 +48,8 @@ impl Default for LogOptions {
             // The writer takes at most a few hundred operations at once. A queue for twice as many keeps the writer
             // busy.
             queue_ops_max: 1024,
-            // The batches of the writer's last few writes fit into this, so readers at the end of the log find them in
-            // memory. Readers that are further behind read from the system's page cache.
+            // The cache is large enough for the batches of the last few writes, so readers at the end of the log find
+            // them in memory. Readers that are further behind read from the system's page cache.
             tail_cache_bytes: 3 << 20,
             reserve_bytes: 1 << 20,
         }

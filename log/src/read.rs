@@ -288,7 +288,8 @@ fn take_all<'a>(tail: impl Iterator<Item = &'a Batch>, answer: &mut Batches) {
     }
 }
 
-/// Returns the entry and the offset that follow the segments before `place`.
+/// Returns the entry and the offset at which the segment with the number `place` begins. If there is no such
+/// segment, returns those at the end of the log.
 fn next_of(state: &LogState, place: usize) -> Next {
     match state.segments.get(place) {
         Some(segment) => Next { index: segment.first_index(), offset: segment.base_offset },
@@ -323,8 +324,8 @@ impl Walk<'_> {
     fn run(&self, seek: Seek, answer: &mut Batches) -> io::Result<Walked> {
         let SegmentView { segment, summary, is_sealed, behind, .. } = &self.place;
         let Some(file) = segment.file() else {
-            // Nothing was written to the segment yet, and the batches in memory were truncated after they were
-            // searched.
+            // The segment has no file yet. Its batches were only in memory, and a truncation has removed them since
+            // this read looked for them there.
             return Ok(if self.is_stale() { Walked::Again } else { Walked::Enough });
         };
         let (position, next) = match self.shared.block(segment, seek) {
@@ -359,7 +360,7 @@ impl Walk<'_> {
             if self.is_stale() {
                 return Ok(Walked::Again);
             }
-            // If the segment was still written to, it may have got more batches since the read began. The next round of
+            // If the segment was not sealed, batches may have been added to it since the read began. The next round of
             // the read finds them.
             if is_end && (!is_sealed || *behind == next) {
                 return Ok(Walked::On(next.index));

@@ -126,9 +126,9 @@ fn recover_with(
         found.push(recovery.load(*name, start, place + 1 == segments.len())?);
     }
     if recovery.needs_note(&found) {
-        // The hint file, which says how far the log was acknowledged, is the only proof of the loss, and may not be
-        // durable yet. It is synced before the log is cut or a new segment is created, because after a crash these
-        // changes must not exist without the proof.
+        // Acknowledged entries may be lost. The file `committed`, which says how far the log was acknowledged, is the
+        // only proof of that, and may not be durable yet. It is synced before the log is cut or a new segment is
+        // created, because after a crash these changes must not exist without the proof.
         hint_slots.rewrite().map_err(at("sync", &hint_path))?;
     }
     if let Some(tail) = found.last_mut() {
@@ -140,7 +140,7 @@ fn recover_with(
     recovery.finish(found, end, Kept { lock, vote, purge, hint_slots, hint })
 }
 
-/// Values that were read early and are passed on to the result.
+/// The folder's lock and the small files of the log. Recovery opens them first and passes them on to its result.
 struct Kept {
     lock: Box<dyn DiskLock>,
     vote: Slots,
@@ -169,8 +169,9 @@ impl Recovery<'_> {
         Next { index, offset: name.offset }
     }
 
-    /// Whether the hint file, which says how far the log was acknowledged, may be the only evidence of a loss: that
-    /// more entries had been acknowledged, or that a broken place in the last segment had been durable.
+    /// Whether the file `committed`, which says how far the log was acknowledged, may be the only evidence of a loss.
+    /// The file may show that more entries were acknowledged than the segments hold, or that damaged bytes in the
+    /// last segment had been durable.
     fn needs_note(&self, found: &[Loaded]) -> bool {
         if found.last().is_some_and(|tail| !tail.damages.is_empty()) {
             return true;
@@ -181,10 +182,11 @@ impl Recovery<'_> {
         self.acknowledged.is_some_and(|point| upto.is_none_or(|upto| point.index >= upto))
     }
 
-    /// Sets the first entry of an empty last segment. The segment's name may hold only the next offset. The first entry
-    /// is then the one after the last entry that is known to precede the segment. The first segment of a log that was
-    /// never purged is left unchanged, because no entry precedes it. If acknowledged entries were in that segment
-    /// according to the hint file, they are lost, and this must not be hidden.
+    /// Sets the first entry of an empty last segment, whose name may give only its first offset. The first entry
+    /// follows the last entry that is known to precede the segment.
+    ///
+    /// The first segment of a log that was never purged is left unchanged, because no entry precedes it. If the file
+    /// `committed` says that this segment held acknowledged entries, they are lost, and the loss must not be hidden.
     fn place_empty(&self, tail: &mut Loaded) {
         let is_begin = tail.name == SegmentName::BEGIN && self.purged.is_none();
         if is_begin || !tail.is_empty() || tail.leftover > 0 {

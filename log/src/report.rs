@@ -118,8 +118,8 @@ pub struct OpenReport {
     pub damaged: Vec<Damage>,
     /// The acknowledged entries that are missing at the end of the log.
     pub lost_end: Option<LostEnd>,
-    /// Whether the hint file was missing or unreadable. It stores how far the log was acknowledged. Without it, a loss
-    /// at the log's end cannot be distinguished from a write that was never finished.
+    /// Whether the file `committed` was missing or unreadable. It stores how far the log was acknowledged. Without
+    /// it, a loss at the log's end cannot be distinguished from a write that was never finished.
     pub hint_lost: bool,
 }
 

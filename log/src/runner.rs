@@ -1,27 +1,28 @@
-//! Runs a log's writer, either in its own thread or in turns that the log's owner calls.
+//! Runs a log's writer, either in its own thread or step by step, when the log's owner asks for it.
 //!
 //! A log that a broker opens has a thread that runs the writer, and a caller that must wait for the log blocks. A
-//! *driven* log has no thread, so that a whole cluster can run in one thread, on simulated time. Its queued operations
-//! wait until the owner calls [`Driver::turn`]. A caller that would have to wait (for a truncation, a checkpoint, room
-//! in the queue, or the closing of the log) runs the turns itself. Both kinds of log run the same [`Writer`].
+//! *driven* log has no thread, so that a whole cluster can run in one thread, on simulated time. Its queued
+//! operations wait until the owner calls [`Driver::turn`]. A caller that would have to wait (for a truncation, a
+//! checkpoint, room in the queue, or the closing of the log) runs the writer itself. Both kinds of log run the same
+//! [`Writer`].
 //!
 //! ```text
 //! Log ─┬─ queue ──────────────────▶ Seat { Writer }
 //!      └─ quick operation, at once ───▲
 //! ```
 //!
-//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::shortcut`). Operations are taken
-//! from the queue only while the seat (the lock around the writer) is held. So if the seat is free and the queue is
-//! empty, all earlier operations are done.
+//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::shortcut`). Operations are
+//! taken from the queue only while the lock around the writer (in `Seat`) is held. So if this lock is free and the
+//! queue is empty, all earlier operations are done.
 //!
-//! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::syncer`). A driven log has
-//! no such thread: it syncs in its turns.
+//! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::syncer`). A driven log
+//! has no such thread: its writer makes the syncs itself.
 //!
 //! The callbacks of a driven log are called in order, and while no lock of the log is held.
 //!
 //! For simulations, a driven log can stop in the same way as a process that crashes. When its [`Driver`] is dropped,
 //! nothing more is written, and the callbacks of queued operations are not called. The same happens when the last
-//! handle is dropped without [`close`](crate::Log::close), unless the driver is turned once more.
+//! handle is dropped without [`close`](crate::Log::close), unless the owner runs the writer once more.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -56,10 +57,11 @@ pub(crate) struct Running {
 
 /// Holds the writer. Only one thread at a time can run it.
 pub(crate) struct Seat {
-    /// `None` once the log is closed or its driver is dropped. The folder is then unlocked.
+    /// The writer and the lock of the log's folder. `None` once the log is closed or its driver is dropped. The
+    /// folder is then unlocked.
     seated: Mutex<Option<Seated>>,
-    /// The callbacks that are still to be called, in the order of the operations. `answer` calls them. It runs only in
-    /// a thread that holds no lock of the log.
+    /// The callbacks that are still to be called, in the order of the operations. The method `answer` calls them, and
+    /// only in a thread that holds no lock of the log.
     answers: Mutex<VecDeque<Finished>>,
 }
 
@@ -193,7 +195,8 @@ impl Seat {
             if let Some(result) = &syncing {
                 something.recv(result);
             }
-            // This only waits. `turn` takes the operations from the queue, while the writer is locked.
+            // The thread only waits here and does not take an operation. The method `turn` takes the operations from
+            // the queue, while the writer is locked.
             match due {
                 None => drop(something.ready()),
                 Some(wait) => drop(something.ready_timeout(wait)),
@@ -273,8 +276,9 @@ pub struct Driver {
 
 impl Driver {
     /// Runs the writer once, as the writer thread would. The writer takes queued operations up to a limit in bytes,
-    /// writes them, syncs them (or writes the hint file and makes a sync that is due), and calls the callbacks. If
-    /// operations are left in the queue, the wake callback is called again. Returns `false` once the log is closed.
+    /// writes them, syncs them, and calls the callbacks. If acknowledgements do not wait for a sync, it writes the
+    /// file `committed`, and syncs only when a sync is due. If operations are left in the queue, the wake callback is
+    /// called again. Returns `false` once the log is closed.
     pub fn turn(&mut self) -> bool {
         let goes_on = self.seat.turn();
         self.seat.answer();

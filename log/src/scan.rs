@@ -87,7 +87,8 @@ impl<'a> Cursor<'a> {
         self.next
     }
 
-    /// Returns the end of the bytes that were durable before the last batch was written, according to that batch.
+    /// Returns the position up to which the segment was durable when the last batch was written. The header of that
+    /// batch gives this information.
     pub(crate) const fn vouched(&self) -> u64 {
         self.vouched
     }
@@ -208,12 +209,12 @@ pub(crate) fn read_rest(file: &dyn DiskFile, position: u64, end: u64) -> io::Res
     Ok(bytes)
 }
 
-/// A good batch after a broken place.
+/// A good batch that was found after damaged bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found {
-    /// The number of bytes from the broken place to the batch.
+    /// The number of bytes from the start of the damage to the batch.
     pub at: usize,
-    /// The number of bytes from the broken place to the end of the batch.
+    /// The number of bytes from the start of the damage to the end of the batch.
     pub end: usize,
     /// The entry and the offset with which the batch begins.
     pub next: Next,
@@ -223,7 +224,8 @@ pub(crate) struct Found {
     pub unsynced: u32,
 }
 
-/// Returns the first good batch in `rest` at or after position `from`, where `next` was expected.
+/// Returns the first good batch in `rest` at or after position `from`. `next` is the entry and the offset that
+/// were expected at `from`.
 pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     if let Some(found) = good_at(rest, from, from, next) {
         return Some(found);
@@ -242,7 +244,7 @@ pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     memchr::memmem::find_iter(searched, &MAGIC).find_map(|at| good_at(rest, from + at, from, next))
 }
 
-/// Returns whether a good batch in `rest` proves that the broken place at the beginning of `rest` had been durable.
+/// Returns whether a good batch in `rest` proves that the damaged bytes at the start of `rest` had been durable.
 pub(crate) fn is_vouched_for(rest: &[u8], mut next: Next) -> bool {
     let mut from = 0;
     while let Some(found) = next_good(rest, from, next) {
@@ -260,8 +262,8 @@ fn good_at(rest: &[u8], at: usize, broken_at: usize, next: Next) -> Option<Found
     let end = at + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
-    // A batch may skip one entry more than the broken bytes can have held, because the first entry of a log may be 1
-    // where 0 was expected.
+    // The size of the damage limits how many entries can be missing before this batch. One more is allowed, because
+    // the first entry of a log may be 1 where 0 was expected.
     let skippable = (at - broken_at) / HEADER_BYTES + 1;
     let plausible = skipped <= skippable as u64 && header.base_offset >= next.offset;
     let good = plausible && raw.vouches_for(head, rest.get(at + HEADER_BYTES..end)?);

@@ -24,7 +24,8 @@ pub struct Scrubbed {
 }
 
 impl Log {
-    /// Reads the first sealed segment that begins after an entry. Returns `None` if there is no such segment.
+    /// Reads the first sealed segment that begins after the entry `behind`. Returns `None` if there is no such
+    /// segment.
     #[must_use]
     pub fn scrub_next(&self, behind: Option<RaftIndex>) -> Option<Scrubbed> {
         let shared = self.shared();

@@ -18,8 +18,8 @@ use crate::state::Shared;
 /// The number of records of each topic.
 pub type TopicCounts = BTreeMap<String, u64>;
 
-/// A range of the log within which timestamps never decrease. A log has one such range, and one more for each time that
-/// timestamps went back, because a clock was found to have been ahead.
+/// A range of the log within which timestamps never decrease. A log begins with one such range. A new range
+/// begins whenever the timestamps go back, because a clock was found to be ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// The first offset of the range. The range ends where the next one begins.
@@ -32,10 +32,10 @@ pub struct Times {
 /// counted, because the index has only the numbers for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan: it remembers which blocks of the
-/// current segment have a wanted topic. To find these blocks, it checks all topics of the segment, which is only
-/// worthwhile if wanted topics are rare. So it starts to do this after the first block without a wanted topic. If only
-/// one topic is wanted, it looks that topic up from the start.
+/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan: it remembers which blocks of
+/// the current segment have a wanted topic. Finding these blocks means checking all topics of the segment, which
+/// is only worthwhile if wanted topics are rare. So the search begins to remember blocks only after it has met a
+/// block without a wanted topic. If only one topic is wanted, the search looks that topic up from the start.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
     wanted: &'a (dyn Fn(&str) -> bool + Sync),
@@ -115,7 +115,7 @@ impl Shared {
         self.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, wanted))
     }
 
-    /// Calls `ask` with the index of one segment after another, until one returns an offset.
+    /// Calls `ask` with the index of each segment in order, until a call returns an offset.
     fn next_by(
         &self,
         from: Offset,
@@ -303,7 +303,7 @@ impl Shared {
     }
 }
 
-/// Returns for each segment how much time the log covers after it.
+/// Returns the age of each segment in microseconds: the time that the log covers after the segment.
 fn ages_us(summaries: &[Summary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
     // The time that the later segments cover, and the time at which they begin (`None` if they have no records).

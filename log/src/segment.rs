@@ -29,7 +29,7 @@ const DIGITS: usize = 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub offset: Offset,
-    /// The first entry, if the offset alone would not be unique.
+    /// The Raft index of the segment's first entry. It is set only if the offset alone would not be a unique name.
     pub index: Option<RaftIndex>,
 }
 

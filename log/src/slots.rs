@@ -24,11 +24,11 @@ const SLOT_STRIDE: u64 = 4096;
 const MAGIC: [u8; 4] = *b"AKS1";
 const HEADER_BYTES: usize = 20;
 
-/// The position in a slot where the bytes begin that the checksum covers.
+/// The position in a slot of the first byte that the checksum covers.
 const CRC_FROM: usize = 8;
 
-/// The maximum length of a payload. It has room for a vote of 64 bytes, or for the last acknowledged entry and 64 bytes
-/// of the caller.
+/// The maximum length of the value in a slot, in bytes. This is enough for a vote of 64 bytes, or for the last
+/// acknowledged entry together with the caller's committed position of 64 bytes.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 256;
 
 /// A small value in a file with two slots, which are written in turn.
@@ -106,9 +106,9 @@ impl Slots {
         Ok(())
     }
 
-    /// Writes the value again to its slot and syncs it, unless this process has already made it durable. If an earlier
-    /// process died after a failed sync, the value can be read but may not be on the disk. A sync alone would not store
-    /// it, because the system considers it stored.
+    /// Writes the value again to its slot and syncs it, unless this process has already made it durable. If an
+    /// earlier process died after a failed sync, the value can be read but may not be on the disk. A sync alone would
+    /// not store the value, because the operating system considers it written already.
     pub(crate) fn rewrite(&mut self) -> io::Result<()> {
         if self.is_durable {
             return Ok(());

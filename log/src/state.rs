@@ -75,11 +75,11 @@ pub(crate) struct Marks {
     pub vote: Option<Vec<u8>>,
 }
 
-/// The bytes in which the caller notes how far it has committed. The writer saves them in the hint file.
+/// How far the caller has committed, in the caller's own format. The writer saves it in the file `committed`.
 #[derive(Debug, Default)]
 pub(crate) struct CommittedHint {
     pub bytes: Option<Vec<u8>>,
-    /// Whether these bytes are not yet saved in the hint file.
+    /// Whether the bytes are not yet saved in the file `committed`.
     pub is_new: bool,
 }
 
@@ -161,7 +161,7 @@ pub(crate) struct Planned {
 
 /// The segments of the log, its newest batches in memory (the tail), and where it begins and ends.
 pub(crate) struct LogState {
-    /// The segments in order. The list is never empty. New batches are planned for the last segment.
+    /// The segments in order. The list is never empty. New batches are assigned to the last segment.
     pub segments: VecDeque<Arc<Segment>>,
     /// The number of bytes in the last segment, including batches that are queued for it.
     pub planned_bytes: u64,
@@ -256,7 +256,8 @@ impl LogState {
         let mut planned = Vec::with_capacity(batches.len());
         for mut batch in batches {
             batch.header.base_offset = self.end_offset;
-            // The caller may have replaced the body. `check` has seen that its length fits.
+            // The caller may have replaced the body, so its length is set again. `check` has verified that the length
+            // fits.
             batch.header.body_len = batch.body.len() as u32;
             let segment = self.segment_for(&batch, dir, segment_bytes);
             let position = self.planned_bytes;

@@ -47,14 +47,15 @@ impl Tail {
         *self = Self::default();
     }
 
-    /// Returns the batches from an entry on, or `None` if the batches in memory begin later.
+    /// Returns the batches, starting with the entry `index`. Returns `None` if the batches in memory begin later.
     pub(crate) fn since_index(&self, index: RaftIndex) -> Option<impl Iterator<Item = &Batch>> {
         let first = self.batches.front()?.header.index;
         let skipped = usize::try_from(index.0.checked_sub(first.0)?).ok()?;
         (skipped < self.batches.len()).then(|| self.batches.range(skipped..))
     }
 
-    /// Returns the batches from the one that holds an offset on, or `None` if the batches in memory begin later.
+    /// Returns the batches, starting with the batch that holds `offset`. Returns `None` if the batches in memory
+    /// begin later.
     pub(crate) fn since_offset(&self, offset: Offset) -> Option<impl Iterator<Item = &Batch>> {
         if offset < self.batches.front()?.header.base_offset {
             return None;

@@ -33,8 +33,9 @@ use crate::segment::SegmentName;
 use crate::slots::{Opened, Slots};
 use crate::state::Bounds;
 
-/// The maximum number of times that a small file is read before it is reported as damaged. A broker may be writing to
-/// the file. It writes only one of the two slots at a time, so a later read succeeds if the file is not damaged.
+/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. A
+/// broker may be writing to the file. The broker writes only one of the file's two slots at a time, so a later
+/// read succeeds if the file is not damaged.
 const SLOT_READS_MAX: usize = 3;
 
 /// The maximum number of times that a folder with problems is read through while a broker writes to it. Data that was
@@ -94,7 +95,7 @@ pub enum ProblemKind {
     TermFalls,
     /// Acknowledged entries that are missing at the end of the log.
     LostEnd,
-    /// A small file that cannot be decoded, or is missing.
+    /// A small file (`vote`, `purged`, `committed` or `checkpoint`) that cannot be decoded, or is missing.
     SmallFile,
     /// A file that cannot be read, with the error message of the system.
     Unreadable(String),
@@ -147,9 +148,9 @@ impl fmt::Display for Problem {
 /// The result of reading a log's folder through.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// Where the log begins and ends; `flushed` is the last acknowledged entry according to the hint file.
+    /// Where the log begins and ends; `flushed` is the last acknowledged entry according to the file `committed`.
     pub bounds: Bounds,
-    /// The bytes with which the caller of the log last noted what is committed.
+    /// The committed position that the log's caller saved last, in the caller's own format.
     pub committed: Option<Vec<u8>>,
     /// How many segments there are.
     pub segments: usize,
@@ -209,7 +210,7 @@ fn look_through(disk: &dyn Disk, dir: &Path) -> Result<(Verified, Marks), OpenEr
     Ok((verified, walk.marks))
 }
 
-/// The last purged entry, and the hint (how far the log was acknowledged), as the log's small files name them.
+/// The last purged entry, and how far the log was acknowledged, according to the files `purged` and `committed`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Marks {
     purged: Option<Point>,
@@ -461,7 +462,7 @@ fn read_slots(disk: &dyn Disk, path: &Path) -> io::Result<Opened> {
     Ok(opened)
 }
 
-/// Checks the small files: the vote, the purge mark, the hint and the checkpoint. Returns the problems.
+/// Checks the files `vote`, `purged`, `committed` and `checkpoint`. Returns the problems.
 fn small_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
     let slots = ["vote", "purged", "committed"].into_iter().map(|name| {
         let path = dir.join(name);

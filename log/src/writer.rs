@@ -47,9 +47,9 @@ pub(crate) use op::{Finished, Op};
 pub(crate) use sync::Syncing;
 pub(crate) use syncer::{Syncer, Told};
 
-/// The number of bytes after which the writer adds no more operations to those that it writes together (a wave). It is
-/// large enough to keep a disk busy between two syncs, and small enough that the first caller of the wave does not wait
-/// for much more than its own write.
+/// The size limit, in bytes, for a group of operations that the writer writes together (a wave). Once the limit
+/// is reached, no more operations are added. The limit is large enough to keep a disk busy between two syncs, and
+/// small enough that the first caller of the group does not wait for much more than its own write.
 const WAVE_BYTES_MAX: u64 = 8 << 20;
 
 /// The state of a log's writer, which does the queued operations.
@@ -66,9 +66,9 @@ pub(crate) struct Writer {
     pub allocated: u64,
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
-    /// The number of bytes of the open segment that were found when the log was opened and must be written again before
-    /// the first sync. By then the segment may be shorter, or another segment may be open. This does no harm, because
-    /// the bytes that the file then holds are written again unchanged.
+    /// The number of bytes that the open segment held when the log was opened. They must be written again before the
+    /// first sync. By then the segment may be shorter, or another segment may be open. This does no harm, because the
+    /// bytes that the file then holds are written again unchanged.
     pub found: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
@@ -77,9 +77,9 @@ pub(crate) struct Writer {
     pub last_sync_us: u64,
     /// Moving average of the time that a sync takes. `None` before the first sync.
     pub sync_takes_us: Option<u64>,
-    /// The time until which callers do not write in their own threads.
+    /// After a slow write, callers leave all writes to the writer thread until this time.
     pub slow_until_us: u64,
-    /// Whether `hint` has a newer acknowledged entry than the hint file.
+    /// Whether the field `hint` has a newer acknowledged entry than the file `committed`, in which it is saved.
     pub hint_is_old: bool,
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<Planned>,
@@ -128,7 +128,7 @@ impl Writer {
         true
     }
 
-    /// Keeps callbacks from now on until [`Self::take_answers`] returns them.
+    /// Makes the writer collect callbacks instead of calling them. [`Self::take_answers`] returns them.
     pub(crate) fn hold_answers(&mut self) {
         self.held = Some(Vec::new());
     }
@@ -245,9 +245,9 @@ impl Writer {
         }
     }
 
-    /// Notes that all entries up to `last` are acknowledged. With [`Fsync::Always`], the hint file is written here,
-    /// before the callers get their answers. Otherwise, it is written after the answers: when the queued operations are
-    /// done, or with the next operation.
+    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], this is written to the file
+    /// `committed` here, before the callers get their answers. Otherwise, the file is written after the answers: when
+    /// the queued operations are done, or with the next operation.
     fn acknowledge(&mut self, last: Point) {
         self.hint.acknowledged = Some(last);
         self.hint_is_old = true;
@@ -258,15 +258,15 @@ impl Writer {
         self.shared.marks_changed.notify_all();
     }
 
-    /// Writes the hint file, which says how far the log was acknowledged and committed, if this has changed.
+    /// Writes how far the log was acknowledged and committed to the file `committed`, if either has changed.
     fn note(&mut self) {
         if self.take_committed() || self.hint_is_old {
             self.write_hint();
         }
     }
 
-    /// Copies the bytes in which the caller notes how far it has committed into the hint. Returns `false` if there are
-    /// no new ones.
+    /// Copies the committed position that the caller saved last into the field `hint`. Returns `false` if the caller
+    /// has saved no new position.
     fn take_committed(&mut self) -> bool {
         let mut committed = self.shared.committed.lock();
         if committed.is_new {
@@ -275,8 +275,8 @@ impl Writer {
         std::mem::take(&mut committed.is_new)
     }
 
-    /// Writes the hint file. If this fails, no data is lost, but the next opening may not detect that acknowledged
-    /// entries are missing.
+    /// Writes how far the log was acknowledged and committed to the file `committed`. If this fails, no data is lost,
+    /// but missing acknowledged entries may go undetected when the log is opened again.
     fn write_hint(&mut self) {
         self.hint_is_old = false;
         if let Err(error) = self.hint_slots.write(&self.hint.encode()) {
@@ -413,7 +413,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends a closed log: makes all its data and the hint file durable.
+    /// Makes all data and the file `committed` durable when the log is closed.
     fn end(&mut self) {
         self.take_committed();
         self.write_hint();

@@ -1,5 +1,5 @@
-//! Tests compressed segments. Readers get the same data as before, the segments take less space,
-//! and damage does not cost more than in other segments.
+//! Tests compressed segments. Readers get the same data as before the compression, the segments
+//! take less space, and damage destroys no more data than in uncompressed segments.
 
 mod support;
 
@@ -12,8 +12,8 @@ use aklight_log::disk::DiskOp;
 use aklight_log::{Batch, Log, LogOptions, MemoryDisk, Retention, mend, verify};
 use support::*;
 
-/// Returns options with which the test data fills three segments of several blocks each, and a part
-/// of an open one.
+/// Returns options under which the test data fills three segments of several blocks each, and part
+/// of a fourth segment, which stays open.
 fn several_blocks() -> LogOptions {
     LogOptions { segment_bytes: 60_000, ..small() }
 }
@@ -175,7 +175,7 @@ fn size(disk: &MemoryDisk, path: &std::path::Path) -> u64 {
     disk.contents(path).map_or(0, |bytes| bytes.len() as u64)
 }
 
-/// A flipped bit costs at most the batches of its block, and never turns a batch into another one.
+/// A flipped bit destroys at most the batches of its block. A read never returns a changed batch.
 #[test]
 fn damage_costs_its_block_at_most_and_is_told() {
     let (healthy, stored) = compressed();
@@ -319,7 +319,8 @@ fn a_closed_log_compresses_nothing() {
     assert_eq!(disk.take_trace().len(), 0);
 }
 
-/// If a broker restarts within its process, a compression by its earlier log may still be running.
+/// If a broker restarts within its process, the previous instance of its log may still be
+/// compressing a segment.
 #[test]
 fn two_logs_of_one_folder_do_not_write_to_one_file() {
     let disk = MemoryDisk::new();

@@ -310,8 +310,8 @@ fn a_missing_segment_is_reported_and_gone_around() {
     }
 }
 
-/// Returns the offset at which the log begins. The log was never purged, so without its first
-/// segment it begins with the second one.
+/// Returns the offset at which the log begins after the segment with the number `gone` was removed.
+/// The log was never purged, so it begins at 0, or with the second segment if the first is missing.
 fn report_start(gone: usize, report: &aklight_log::OpenReport) -> Offset {
     if gone == 0 { report.damaged[0].resume } else { Offset(0) }
 }
@@ -438,8 +438,8 @@ fn an_empty_log_behind_a_purge_survives_a_torn_first_write() {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
-        // The purge mark (the note of the last purged entry) is written, but the new segment after
-        // it is not.
+        // The file `purged`, which names the last purged entry, is written. But the new segment after that
+        // entry is not created.
         disk.fail("sync", FIRST_BEHIND_5, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
         let killed = disk.kill();
@@ -557,8 +557,8 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
 fn what_is_truncated_behind_a_purge_past_the_end_ends_with_what_was_purged() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
-    // The purge mark (the note of the last purged entry) is written, but the segment after it is
-    // not created.
+    // The file `purged`, which names the last purged entry, is written. But the segment after that
+    // entry is not created.
     disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
     log.close();

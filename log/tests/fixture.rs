@@ -2,7 +2,7 @@
 //! written by the first version of the format, and is never changed.
 //!
 //! It holds the entries 0 to 59 as [`entry`] returns them, in segments of 2 KiB. It is purged up to
-//! entry 7, and has a vote, a committed hint and a checkpoint.
+//! entry 7, and has a vote, a saved committed position and a checkpoint.
 
 mod support;
 

@@ -189,8 +189,8 @@ fn every_script_does_to_the_disk_what_it_says() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // If an append does not wait for a sync, the log's thread may write the hint file before
-        // the next operation does. Both are right, and the script shows the usual order.
+        // If an append does not wait for a sync, the log's thread may write the file `committed` before the
+        // next operation does. Both orders are correct, and the script shows the usual one.
         let mut said = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
             if said != script {

@@ -58,7 +58,7 @@ struct Slow {
 
 struct SlowFile(Arc<dyn DiskFile>, Arc<Slow>);
 
-/// Wraps the disk, so that its files can refer to it.
+/// A shared handle of the slow disk, so that the disk's files can refer to the disk too.
 struct SlowDisk(Arc<Slow>);
 
 impl SlowDisk {
@@ -194,7 +194,8 @@ fn what_comes_while_the_thread_is_at_work_waits_behind_it_and_order_is_kept() {
     for number in [0, first, first + 1, first + 2] {
         assert!(!answers.is_from_here(number), "the log's thread answers");
     }
-    // The writer thread gives the last answer before it has finished its work.
+    // The writer thread is still busy for a moment after its last answer. So the test appends until an
+    // append is written in this thread again.
     let mut next = first + 3;
     until("the thread is done, and writes are made here again", || {
         log.append_here(record(next), answers.done(next)).expect("taken");
@@ -331,8 +332,8 @@ fn a_disk_that_hangs_is_waited_for() {
     answer.recv_timeout(PATIENCE).expect("answered").expect("written");
 }
 
-/// Returns the position in the segment up to which everything was known to be durable when a batch
-/// was written. The header of the batch says so.
+/// Returns the position up to which the segment was known to be durable when a batch was written.
+/// The position is computed from the header of that batch.
 fn vouched(disk: &MemoryDisk, log: &Log, at: usize) -> u64 {
     let batches = read_good(log);
     let position: u64 = batches[..at].iter().map(|batch| batch.header.stored_len()).sum();

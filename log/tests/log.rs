@@ -240,9 +240,9 @@ fn a_purge_forgets_entries_and_removes_whole_segments() {
 
 #[test]
 fn a_purge_past_the_end_leaves_an_empty_log_that_goes_on_behind_it_where_it_was_told_to() {
-    // After the purge, the log continues at the offset where it ended before, at a higher one, or
-    // at a lower one. It can be lower, because entries that were never committed may have held more
-    // records than those that replaced them.
+    // After the purge, the log continues at its previous end offset, at a higher offset, or at a lower
+    // offset. A lower offset is possible, because entries that were never committed may have held more
+    // records than the entries that replaced them.
     for end_offset in [120, 500, 50, 0] {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
@@ -454,7 +454,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     let (log, _) = open(&disk, small());
     let week = Retention { age_us: Some(7 * DAY_US), ..Retention::default() };
     let hour = Retention { age_us: Some(DAY_US / 24), ..Retention::default() };
-    // The clock is right, days ahead, right again, years ahead, in 1970, and right again.
+    // The clock is first correct, then days ahead, correct again, years ahead, in 1970, and finally
+    // correct again.
     for at_us in [NOW_US, NOW_US + 8 * DAY_US, NOW_US, 2 * NOW_US, 1, NOW_US] {
         wave(&log, at_us);
         assert_eq!(log.expired(&week), None, "{at_us}");

@@ -1,5 +1,5 @@
 //! Tests how lost entries are restored from a copy. Entries that do not fit are refused with a
-//! reason. A crash leaves each hole as it was or mended.
+//! reason. After a crash, each range of missing entries (a hole) is either unchanged or filled.
 
 mod support;
 
@@ -47,7 +47,7 @@ fn aside(disk: &MemoryDisk) -> Vec<(PathBuf, Option<Vec<u8>>)> {
     aside.map(|path| (path.clone(), disk.contents(&path))).collect()
 }
 
-/// Mends the log as if no entry were known to be committed.
+/// Repairs the log with the entries in `runs`, as if no entry were known to be committed.
 fn mend_with(disk: &MemoryDisk, runs: &[Vec<Batch>]) -> Result<MendReport, MendError> {
     mend(disk, dir(), runs, RaftIndex(0))
 }
@@ -68,7 +68,8 @@ fn runs_for(report: &MendReport, copy: &[Batch]) -> Vec<Vec<Batch>> {
     report.left.iter().map(|hole| run_for(hole, copy)).collect()
 }
 
-/// Opens a mended log. Checks that it is equal to the healthy one, and that more can be appended.
+/// Opens a repaired log. Checks that it holds the batches in `healthy`, and that more can be
+/// appended.
 fn check_whole(disk: &MemoryDisk, healthy: &[Batch], what: &str) {
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
@@ -120,7 +121,8 @@ fn a_loss_is_told_though_the_power_once_took_the_note_of_what_was_acknowledged()
         for batch in batches(4) {
             append(&log, vec![batch]).expect("appended");
         }
-        // The hint file is not synced at each acknowledgement, so an older version may be found.
+        // The file `committed` is not synced at each acknowledgement, so the crash may leave an older
+        // version of it.
         let disk = disk.crash(seed);
         let (log, _) = open(&disk, small());
         let kept = read_good(&log);
@@ -279,7 +281,8 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
     let [.., before, last] = &paths[..] else { panic!("too few: {paths:?}") };
     let (mut olds, mut all) = (0, 0);
     for (path, left) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
-        // The process dies before it has synced the hint file.
+        // The process dies before it has synced the file `committed`, which names the last acknowledged
+        // entry.
         let start = disk.kill();
         start.cut(path, left);
         if path == before {
@@ -298,9 +301,9 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
                 if opened.is_ok() {
                     assert_eq!(found, lost, "{what}");
                 }
-                // If the opening was interrupted, an older hint file may be left, which names an
-                // earlier entry as the last acknowledged one. The log can still be mended up to
-                // that entry.
+                // If the opening of the log was interrupted, an older version of the file `committed` may
+                // be left. It names an earlier entry as the last acknowledged one. The log can still be
+                // repaired up to that entry.
                 let Some(found) = found else { continue };
                 mend_and_check(&after, &healthy[..=found.upto_index.0 as usize], &what);
                 olds += usize::from(Some(found) != lost);
@@ -319,8 +322,8 @@ fn so_does_the_proof_that_a_place_in_the_middle_had_been_durable() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
-    // These entries are written together, so none of them proves that another one was durable
-    // before.
+    // These entries are written together. So none of their headers proves that an earlier one of these
+    // entries was already durable.
     append(&log, (1..6).map(|n| records(n, 1, 1, 50)).collect()).expect("appended");
     let healthy = read_good(&log);
     let start = disk.kill();
@@ -388,8 +391,8 @@ fn entries_without_records_are_missed_where_their_segment_is_gone() {
     mend_and_check(&disk, &healthy, "the first segment is missing");
 }
 
-/// Returns the healthy log up to an entry, followed by entries of a later term, as after a new
-/// leader has replaced the others.
+/// Returns the entries of the healthy log before `from`, followed by `count` entries of a later
+/// term. This is the log after a new leader has replaced the remaining entries.
 fn replaced_from(healthy: &[Batch], from: u64, count: u64, term: u64) -> Vec<Batch> {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small_segments());
@@ -409,8 +412,8 @@ fn an_end_that_a_later_leader_replaced_is_mended_with_what_took_its_place() {
     disk.cut(&paths[paths.len() - 2], 280);
     let lost = lacks(&disk).lost_end.expect("lost");
     let from = lost.from_index.0;
-    // These are too few entries of the same term. A log that ends with them is not as up to date as
-    // the acknowledged one.
+    // The repair gets all lost entries except the last, and none of a later term. With them, the log
+    // would not be as up to date as the last entry that it acknowledged.
     let all = run_for(&lacks(&disk).left[0], &healthy);
     let short = mend_with(&disk, &[all[..all.len() - 1].to_vec()]);
     assert!(matches!(short, Err(MendError::FallsShort { lost: l, .. }) if l == lost), "{short:?}");
@@ -421,7 +424,7 @@ fn an_end_that_a_later_leader_replaced_is_mended_with_what_took_its_place() {
         assert!(report.left.is_empty() && report.lost_end.is_none());
         let what = format!("{count} of term {term}");
         check_whole(&disk, &replaced, &what);
-        // From now on, the new end is the acknowledged one.
+        // After the repair, the log's new last entry counts as the last acknowledged entry.
         disk.cut(&segment_paths(&disk).pop().expect("some"), 0);
         let lost = lacks(&disk).lost_end.expect("lost again");
         assert_eq!((lost.upto_index.0, lost.term.0), (from + count - 1, term), "{what}");
@@ -473,8 +476,8 @@ fn what_does_not_fit_is_refused_and_nothing_changes() {
         || disk.files().iter().map(|(p, _)| (p.clone(), disk.contents(p))).collect::<Vec<_>>();
     let first = gap.from_index.0 as usize;
     let len = (gap.resume_index.0 - gap.from_index.0) as usize;
-    // Returns the entries that fill the holes, after a change to one entry for the first hole. `at`
-    // is counted from the beginning of this hole.
+    // Returns the entries that fill the holes, with `change` applied to one entry of the first hole.
+    // `at` is the position of that entry, counted from the beginning of the hole.
     let changed = |at: usize, change: &dyn Fn(&mut Batch)| {
         let mut given = good.clone();
         change(&mut given[0][at + 1]);
@@ -515,8 +518,8 @@ fn what_does_not_fit_is_refused_and_nothing_changes() {
     mend_and_check(&disk, &healthy, "after all that");
 }
 
-/// Tries a hole at each place of a log whose last entries exist on no other broker, because a later
-/// leader has replaced them. The first replaced entry is before the hole, in it, or after it.
+/// Tests a hole at each position of a log. The log's last entries exist on no other broker, because
+/// a later leader has replaced them. The first replaced entry is before the hole, in it, or after it.
 #[test]
 fn what_a_later_leader_replaced_around_a_hole_goes() {
     let (disk, healthy) = filled();
@@ -552,8 +555,8 @@ fn what_a_later_leader_replaced_around_a_hole_goes() {
                         before += u32::from(index < hole.from_index.0);
                         behind += u32::from(index > hole.from_index.0);
                     }
-                    // The hole is at the end, or no given entry after it differs from those of the
-                    // log.
+                    // The repair replaced no entry. Either the hole is at the end of the log, or the
+                    // given entries after the hole are equal to the log's own entries.
                     None if lacking.lost_end.is_some() => {
                         assert!(kept == committed[..kept.len()], "{what}");
                     }

@@ -1,6 +1,6 @@
-//! Mends logs with random histories and damage, drawn from a seed, with the entries of a simulated
-//! peer. Afterwards, each log holds either the entries of the peer or its own earlier entries, and
-//! never a mixture of both.
+//! Repairs logs with the entries of a simulated peer. The history and the damage of each log are
+//! generated from a random seed. Afterwards, each log holds either the entries of the peer or its
+//! own earlier entries, and never a mixture of both.
 
 mod support;
 
@@ -8,7 +8,7 @@ use aklight_common::RaftIndex;
 use aklight_log::{Batch, Damage, LogOptions, MemoryDisk, MendError, MendReport, mend};
 use support::*;
 
-/// The number of failed attempts after which a log is considered impossible to mend.
+/// The number of failed attempts after which a log is considered impossible to repair.
 const TRIES: usize = 80;
 
 /// Random numbers from a seed (xorshift64*, Vigna 2014).
@@ -39,12 +39,12 @@ impl Dice {
     }
 }
 
-/// The entries that a log has, and the entries that were committed. Both begin alike, and a later
-/// leader has added the last committed ones.
+/// The entries that a log has, and the entries that were committed. Both lists begin with the same
+/// entries. The last committed entries were added by a later leader.
 struct Story {
     own: Vec<Batch>,
     committed: Vec<Batch>,
-    /// The index from which on the entries of `own` were never committed.
+    /// The first index at which the entries of `own` were never committed.
     parting: u64,
 }
 
@@ -132,7 +132,7 @@ fn given(
     run
 }
 
-/// Mends the log until nothing is missing. Returns the error if that is impossible.
+/// Repairs the log until nothing is missing. Returns the error if that is impossible.
 fn mended(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(), MendError> {
     let with = |runs: &[Vec<Batch>]| mend(disk, dir(), runs, RaftIndex(committed));
     let mut in_front = 1;
@@ -188,9 +188,9 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     }
     match mended(&disk, &peer, known) {
         Ok(()) => {}
-        // The peer's log ends too early to fill the hole. It also has no entry that differs from
-        // one of this log, so it does not replace the end of this log either. A broker would wait
-        // until the peer has more entries.
+        // The peer's log ends too early to fill the hole. None of the peer's entries conflicts with
+        // this log, so they do not replace the end of this log either. A broker would wait until the
+        // peer has more entries.
         Err(
             MendError::FallsShort { .. } | MendError::NoHole(_) | MendError::DoesNotFill { .. },
         ) if (peer.len() as u64) < own.len() as u64 + 1 => {

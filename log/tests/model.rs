@@ -31,14 +31,14 @@ enum Step {
     Purge(u8),
     PurgePast(u8),
     Vote(u8),
-    /// Compresses every sealed segment for which that saves something.
+    /// Compresses every sealed segment whose compression saves space.
     Compress,
     Reopen,
     Kill,
     Crash(u64),
-    /// Loses the power, without a checkpoint before.
+    /// Simulates a power loss that is not preceded by a checkpoint.
     Lose(u64),
-    /// Appends batches, and loses the power before anything is acknowledged.
+    /// Appends batches, and simulates a power loss before anything is acknowledged.
     AppendAndCrash(Vec<(u32, usize)>, u64),
     /// Makes the n-th disk operation of a kind fail. Then the power is lost, or only the process
     /// dies.
@@ -170,8 +170,7 @@ impl World {
         assert_eq!(self.log.read_vote().expect("readable"), model.vote);
     }
 
-    /// Opens the log that a crash has left. Returns the one of the `possible` models that it
-    /// matches.
+    /// Opens the log after a crash. Returns the model in `possible` that matches the log.
     fn settle(&mut self, disk: MemoryDisk, possible: &[Model]) -> Model {
         self.log.close();
         *self = Self::on(disk, self.options.clone(), self.durable);
@@ -220,8 +219,8 @@ impl World {
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
-                    // Half of the purges replace entries that were never committed, and had other
-                    // records than the committed ones.
+                    // In half of the cases, the purge replaces entries that were never committed. These
+                    // entries had different records than the committed entries.
                     after.entries.truncate(model.purged);
                 }
                 after.entries.extend((after.entries.len()..=upto).map(stood_for));
@@ -271,8 +270,8 @@ impl World {
         self.options.fsync != Fsync::Always
     }
 
-    /// If entries are acknowledged when they are written, makes them durable with a checkpoint,
-    /// including those that were found when the log was opened.
+    /// Makes all entries durable with a checkpoint, including the entries that were found when the log
+    /// was opened. Does nothing if each acknowledgement waits for a sync.
     fn make_durable(&self) {
         if self.syncs_later() {
             self.log.save_checkpoint(RaftIndex(0), Vec::new()).expect("no fault was set");
@@ -284,7 +283,8 @@ impl World {
         let before = model.clone();
         let after = self.step(step, model);
         let goes_on = after.purged == before.purged && after.entries.starts_with(&before.entries);
-        // A step that removes entries syncs the rest. So does the opening of a log that was cut.
+        // A step that removes entries syncs the remaining entries. Opening a log also syncs them if the
+        // log was cut.
         let syncs = matches!(
             step,
             Step::Reopen | Step::Crash(_) | Step::Lose(_) | Step::AppendAndCrash(..)
@@ -348,7 +348,7 @@ impl World {
     }
 }
 
-/// Returns what may be found if a step has begun and was not acknowledged.
+/// Returns the states that the log may be in if a step has begun and was not acknowledged.
 fn between(step: &Step, before: &Model, wanted: &Model) -> Vec<Model> {
     let mut possible = vec![before.clone(), wanted.clone()];
     // Appends and truncations may be done in part.

@@ -82,8 +82,8 @@ trait BoundsOf {
 }
 
 impl BoundsOf for aklight_log::Log {
-    /// Returns the bounds of the log. Like the check of the folder, the log counts the bytes of
-    /// purged entries that are still in its segments.
+    /// Returns the bounds of the log. Purged entries that are still in a segment count towards the
+    /// size, both in the log and in `verify`.
     fn bounds_after_purge(&self, bytes: u64) -> aklight_log::Bounds {
         let bounds = self.bounds();
         assert_eq!(bounds.bytes, bytes);
@@ -324,9 +324,9 @@ fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
     let writer = std::thread::spawn(move || {
         let mut term = 1;
         for round in 0_u64.. {
-            // On a fast disk, there would otherwise be hundreds of changes during each attempt of
-            // the check. The check gives up after a few attempts, and would report problems that do
-            // not exist.
+            // The writer waits here for the check. Otherwise, on a fast disk, the log would change
+            // hundreds of times during each attempt of the check. The check gives up after a few
+            // attempts, and would then report problems that do not exist.
             while round > CHANGES_A_LOOK * (followed.load(Ordering::Relaxed) + 1)
                 && !stopped.load(Ordering::Relaxed)
             {

@@ -42,9 +42,9 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// The name of a record that is sent by PRODUCE_ONCE, the command that stores a record only once even if it is sent
-/// again. The name is part of the event but is not stored, because the record's own number identifies it. A producer
-/// that sends the same name again uses the same [`RecordId`].
+/// The name (producer and sequence number) of a record that is sent by PRODUCE_ONCE. This command stores a record
+/// only once, even if it is sent again. The oracle does not keep the name, because the record's own number
+/// identifies the record. A producer that sends the same name again uses the same [`RecordId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Once {
     /// The number of the producer.
@@ -93,7 +93,7 @@ pub enum Event {
         key: u32,
         /// The number of the record's topic.
         topic: u16,
-        /// The record's name, if it is sent by PRODUCE_ONCE.
+        /// The producer and the sequence number of the record, if it is sent by PRODUCE_ONCE.
         once: Option<Once>,
     },
     /// A producer got an answer for a record, or stopped waiting for it.
@@ -144,7 +144,7 @@ pub enum Event {
     },
     /// A client asks for the newest data: the end offsets of the partitions, or the newest records.
     EndsAsked {
-        /// The number of the client's request, which the event with the answer repeats.
+        /// The number of the client's request. The event that reports the answer has the same number.
         question: u64,
     },
     /// A broker reports the end offset of a partition.
@@ -158,8 +158,8 @@ pub enum Event {
         partition: PartitionId,
         /// The end offset of the partition.
         end: Offset,
-        /// The number of the client's request that this end answers. `None` if the answer may be out of date (a metric,
-        /// for example).
+        /// The number of the client's request to which this event is the answer. `None` if the end offset may be out of
+        /// date (for example, if it comes from a metric).
         question: Option<u64>,
     },
     /// A broker lists the newest record of each topic (LAST of all topics).

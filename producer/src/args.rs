@@ -208,7 +208,8 @@ mod tests {
         );
         assert_eq!(settings.spool_bytes, 64 << 20);
         assert_eq!(typed(&[]).expect("settings").id, System::host_name().expect("a name"));
-        // The host name of a container has no meaning, so the name of the mounted host is used.
+        // In a container, the container's own host name has no meaning. So the name is read from the host's file tree,
+        // which is mounted at `--host-root`.
         let host = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(host.path().join("etc")).expect("made");
         std::fs::write(host.path().join("etc/hostname"), "nas\n").expect("written");

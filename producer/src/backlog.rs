@@ -134,7 +134,7 @@ impl Backlog {
         }
     }
 
-    /// Stores samples on disk that were sent but are still unanswered, so that they survive the end of this process.
+    /// Writes samples that were sent but not yet answered to disk, so that they survive the end of this process.
     /// Returns whether they are on disk.
     pub fn keep_sent(&mut self, records: &[Outgoing]) -> bool {
         let Some(spool) = &mut self.spool else { return false };

@@ -197,7 +197,7 @@ fn run_child(collector: Collector, plan: &Plan, pipe: &OwnedFd, parent: Pid) -> 
         error!("{} cannot start: {error}", collector.name());
         return EXIT_FAILED;
     }
-    // The parent may have died before this process asked the kernel to be killed at the parent's death.
+    // The kernel was just asked to kill this process when its parent dies. But the parent may have died before that.
     if getppid() != parent {
         return EXIT_ORPHANED;
     }

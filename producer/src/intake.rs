@@ -56,7 +56,7 @@ impl Intake {
         }
     }
 
-    /// Returns what the process that watches containers last reported about its own work.
+    /// Returns the latest statistics of the process that watches containers, such as the number of containers.
     #[must_use]
     pub fn tally(&self) -> &Tally {
         &self.tally

@@ -33,10 +33,10 @@ use crate::sample::mark_late;
 use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// The maximum distance between the sequence numbers of the samples that were sent and not yet answered. It is about
-/// half of the range in which a broker recognizes repeated records; the other half is [`SEGMENT_SPAN_MAX`]. It also
-/// limits the number of these samples, to about a megabyte or one measurement of four hundred running containers.
-/// Samples beyond the limit are marked as late and wait.
+/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A broker
+/// detects duplicates only within a window of recent sequence numbers. This limit is about half of that window, and
+/// [`SEGMENT_SPAN_MAX`] is the other half. The limit also bounds the unanswered samples to about a megabyte, or one
+/// measurement of four hundred running containers. Further samples are marked as late and wait.
 pub const IN_FLIGHT_SPAN_MAX: u64 = 4000;
 
 const _: () = assert!(SEGMENT_SPAN_MAX + IN_FLIGHT_SPAN_MAX <= SEQUENCE_WINDOW);
@@ -47,7 +47,8 @@ pub struct Outbox {
     link: ProducerLink,
     /// The producer's name, as the user configured it.
     name: String,
-    /// The sender name of this process's records. `next_sequence` is the sequence of the next record.
+    /// The unique name under which this process sends its own records. `next_sequence` is the sequence number of the
+    /// next record.
     sender: Arc<str>,
     next_sequence: u64,
     /// The sender name that the connection uses now. It differs from `sender` while records of an earlier process are
@@ -58,7 +59,7 @@ pub struct Outbox {
     /// The number of samples that brokers refused permanently.
     refused: u64,
     is_up: bool,
-    /// Whether the number of samples that had to wait was already logged since the last reply of a broker.
+    /// Whether the number of waiting samples has been logged since a broker last replied.
     late_told: bool,
 }
 
@@ -78,8 +79,8 @@ impl Outbox {
             name: name.to_owned(),
             registered: sender.clone(),
             sender,
-            // New records get higher sequence numbers than all records that still wait, so that the numbers of all
-            // senders are in one order.
+            // New records get higher sequence numbers than all waiting records. Sequence numbers therefore keep
+            // increasing even across records that earlier processes left under other sender names.
             next_sequence: backlog.last_sequence() + 1,
             backlog,
             in_flight: BTreeMap::new(),
@@ -149,7 +150,8 @@ impl Outbox {
         self.link.next_wake_ms()
     }
 
-    /// Whether no record is left that could be sent now, because all are answered or there is no connection.
+    /// Whether there is nothing to send now, either because all records are answered or because no broker is
+    /// connected.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         !self.link.is_connected() || (self.in_flight.is_empty() && self.backlog.is_empty())
@@ -164,7 +166,7 @@ impl Outbox {
         }
     }
 
-    /// Handles a new connection. [`ProducerLink`] has already logged to which broker.
+    /// Handles a new connection to a broker. [`ProducerLink`] has already logged which broker it is.
     fn connected(&mut self) {
         // The number of lost samples is logged now, because it is final: the waiting samples can be sent, so no more of
         // them are lost.
@@ -194,9 +196,9 @@ impl Outbox {
         }
     }
 
-    /// Assigns a new sender name to all records that have the connection's current one, because another process uses
-    /// that name too. Records that were sent and not answered are sent again under the new name, after the last reply
-    /// for the old one.
+    /// Replaces the connection's current sender name with a new name in all records, because another process uses the
+    /// current name too. Records that were sent and not answered are sent again under the new name, once all replies
+    /// for the old name have arrived.
     fn leave_name(&mut self) {
         let left = self.registered.clone();
         if !self.in_flight.values().any(|sent| sent.record.sender == left) {
@@ -319,7 +321,7 @@ mod tests {
             ready.expect("waited");
             outbox.drive();
         }
-        // One measurement of 400 running containers produces this many samples. The broker acknowledges none of them.
+        // One measurement of 400 running containers produces 3,600 samples. The broker acknowledges none of them.
         for n in 0..3600_u64 {
             let payload = Sample::new(n, n, "percent").to_json().into_bytes();
             outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 /// A record to send, with the name of its sender and its sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// The name under which the record is numbered: see [`crate::sender`].
+    /// The unique name of the producer process that assigned the record's sequence number: see [`crate::sender`].
     pub sender: Arc<str>,
     /// The sequence number of the record. The sender never uses it for another record.
     pub sequence: u64,

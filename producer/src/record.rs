@@ -17,7 +17,7 @@ pub struct Record {
     pub payload: Vec<u8>,
 }
 
-/// What the process that watches containers reports about its own work.
+/// The statistics of the container collector, which is the process that watches containers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tally {
     /// The number of containers that the collector watches.
@@ -34,7 +34,7 @@ pub struct Tally {
 pub enum Said {
     /// A record for the brokers.
     Record(Record),
-    /// What the process that watches containers reports about its own work, for the producer's `cost` sample.
+    /// The statistics of the process that watches containers. They go into the producer's `cost` sample.
     Tally(Tally),
 }
 
@@ -65,7 +65,7 @@ pub fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
     out.push(b'\n');
 }
 
-/// Returns the line in which the process that watches containers reports about its own work.
+/// Encodes the statistics of the process that watches containers as one line for the pipe to its parent.
 #[must_use]
 pub fn tally_line(tally: &Tally) -> Vec<u8> {
     let mut line = Vec::new();

@@ -37,8 +37,8 @@ struct Length {
 const MINUTE: Length = Length { name: "1m", ms: 60_000 };
 const FIVE: Length = Length { name: "5m", ms: 5 * MINUTE.ms };
 
-/// How long after the end of a period its samples are combined into a record if no later sample comes. Its last samples
-/// may still wait in a pipe.
+/// How long a period stays open after its end if no later sample comes. After this delay, the period's samples are
+/// combined into one record. The delay is needed because the last samples may still wait in a pipe.
 const GRACE_MS: u64 = 2_000;
 
 /// The maximum number of topics whose samples are combined, at about 500 bytes each. It is enough for 1,024 containers
@@ -82,8 +82,8 @@ struct Gathered {
 }
 
 impl Rollups {
-    /// Adds a record to the rollups of its topic if it is a sample. Returns the rollups that are complete, because this
-    /// sample belongs to a later period.
+    /// If the record is a sample, adds it to the rollups (one-minute and five-minute summaries) of its topic. Returns
+    /// the rollups that are now complete because the sample belongs to a later period.
     pub fn note(&mut self, record: &Record) -> Vec<Record> {
         let mut closed = Vec::new();
         if !record.is_sample() {
@@ -91,7 +91,7 @@ impl Rollups {
         }
         let Some(sample) = head(&record.payload) else { return closed };
         let five_ms = FIVE.begin(sample.ts_ms);
-        // If the clock was set back, the earlier time is used as the start of the producer.
+        // If the clock was set back to before the producer's start, the earlier time becomes the start time.
         let started_ms = self.started_ms.map_or(five_ms, |known| known.min(five_ms));
         self.started_ms = Some(started_ms);
         if let Some(open) = self.open.get_mut(&record.topic) {
@@ -304,8 +304,8 @@ mod tests {
         for ts in (130_000..660_000).step_by(10_000) {
             all.extend(rollups.note(&sample("metrics/docker/p/cpu", ts, 1.0)));
         }
-        // A topic that appears after the first five minutes also has a record of the period in
-        // which it appeared.
+        // A topic that first appears after the producer's first five minutes gets a five-minute
+        // record even for the period in which it appeared.
         for ts in [410_000, 601_000, 602_000] {
             all.extend(rollups.note(&sample("metrics/docker/p/young/cpu", ts, 1.0)));
         }
@@ -386,7 +386,7 @@ mod tests {
         assert_eq!(json(&closed, "rollup/1m/metrics/docker/p/cpu")["ts"], 1_260_000);
         let closed = note(60_001);
         assert_eq!(json(&closed, "rollup/5m/metrics/docker/p/cpu")["ts"], 1_200_000);
-        // After the clock change, periods of five minutes that are measured completely have records
+        // After the clock change, each completely measured period of five minutes gets a record
         // again.
         assert!(note(300_000).len() == 1 && note(600_000).len() == 1);
         assert_eq!(json(&note(600_001), "rollup/5m/metrics/docker/p/cpu")["ts"], 300_000);

@@ -116,7 +116,8 @@ impl Sample {
         }
     }
 
-    /// Adds the measurement interval, for values that are measured less often than the others.
+    /// Adds the measurement interval to the sample. Used for metrics with a longer interval than the producer's usual
+    /// one.
     #[must_use]
     pub fn every(self, interval_us: u64) -> Self {
         self.with(INTERVAL, interval_us.div_ceil(1000))
@@ -207,7 +208,7 @@ pub fn mark_late(payload: &mut Vec<u8>) {
     add(payload, "\"late\":true");
 }
 
-/// The measurement interval of samples that do not contain one. Source: MONITORING.md.
+/// The measurement interval that readers assume if a sample does not state its interval. Source: MONITORING.md.
 const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 
 /// The name of the field that contains the measurement interval.

@@ -55,7 +55,7 @@ const FORK_DISTANCE_US: u64 = 800_000;
 const WIND_UP_MS_MAX: u64 = 2_000;
 
 /// How often the producer measures its own CPU time and memory use. The interval is long because the kernel counts CPU
-/// time in hundredths of a second, and the producer uses less than one of them per second.
+/// time in steps of 10 ms, and the producer uses less than 10 ms per second.
 const COST_EVERY_US: u64 = 10_000_000;
 
 /// How long the loop waits for the samples of the other collector processes after the first sample has arrived. All
@@ -212,7 +212,7 @@ impl Supervisor {
         Ok(None)
     }
 
-    /// Handles every child process that has ended. One SIGCHLD signal may stand for several of them.
+    /// Handles every child process that has ended. The kernel may send only one SIGCHLD for several children.
     fn bury(&mut self) {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             let Some(pid) = status.pid() else { return };

@@ -54,15 +54,15 @@ impl Changes {
         Self { dice, last_id, pending: Vec::new(), asked: 0, done: 0 }
     }
 
-    /// Whether the answer to a change has not arrived yet.
+    /// Whether a requested change to the cluster still waits for its answer.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Requests a change from one of the brokers. `frail` is the broker whose disk is damaged now and then, if there is
-    /// one. In that case only this broker is ever replaced, and at least three brokers stay in the cluster, so that the
-    /// copies of a record are not lost on two disks at once.
+    /// Asks one of the brokers to make a change to the cluster. `frail`, if set, is the broker whose disk is damaged
+    /// now and then. In that case no other broker is ever replaced, and at least three brokers stay in the cluster.
+    /// This ensures that the copies of a record are not lost on two disks at once.
     pub fn ask(&mut self, change: Change, frail: Option<u64>, hosts: &mut [Host]) {
         // Changes run one after another, as a careful operator would make them. Moving a leader is harmless at any
         // time.
@@ -147,8 +147,8 @@ impl Changes {
     }
 
     /// Removes the machines of removed brokers, once the brokers have ended and no partition needs their votes.
-    /// Restarts the machines that were to be replaced but were not. Returns a description of what is still pending, if
-    /// anything is.
+    /// Restarts each machine that was switched off for a replacement that did not happen. Returns a description of
+    /// what is still pending, if anything is.
     ///
     /// # Errors
     /// When a machine cannot be switched on.

@@ -11,20 +11,21 @@ use crate::trace::Trace;
 /// The time at which every simulation begins: 1 January 2026, in microseconds since the Unix epoch.
 const BEGIN_US: u64 = standstill::BEGIN_S as u64 * 1_000_000;
 
-/// A broker's clock: the simulated time plus an error, which `nemesis` sets to test wrong clocks.
+/// A broker's clock: the simulated time plus an offset. The fault injector (`nemesis`) sets the offset to simulate a
+/// wrong clock.
 pub struct SimClock {
     trace: Trace,
     off_us: AtomicI64,
 }
 
 impl SimClock {
-    /// Returns a clock without an error.
+    /// Returns a clock that shows the correct simulated time.
     #[must_use]
     pub fn new(trace: Trace) -> Arc<Self> {
         Arc::new(Self { trace, off_us: AtomicI64::new(0) })
     }
 
-    /// Sets the error of the wall clock. Monotonic time does not jump.
+    /// Makes the wall clock wrong by `off_us` microseconds. The monotonic clock is not affected.
     pub fn set_off_us(&self, off_us: i64) {
         self.off_us.store(off_us, Ordering::Relaxed);
     }

@@ -51,7 +51,7 @@ impl Pace {
     fn next(&self) -> Duration {
         let mut inner = self.inner.lock();
         let slowest_us = inner.slowest_us;
-        // Like a disk with a cache, it often syncs in no time at all.
+        // One sync in three takes no time, as on a disk with a write cache.
         let us = if inner.dice.once_in(3) { 0 } else { inner.dice.between(200, slowest_us) };
         Duration::from_micros(us)
     }
@@ -165,7 +165,8 @@ struct SimFile {
     disk: SimDisk,
     path: PathBuf,
     under: Arc<dyn DiskFile>,
-    /// Whether the last sync was only reported as done. The file is then really synced before its next write.
+    /// Whether the last sync was reported as done but was not performed. The file is then really synced before its
+    /// next write.
     owes_sync: AtomicBool,
 }
 

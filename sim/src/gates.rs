@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 
 use crate::wire::{Cut, Wire};
 
-/// The number of bytes that a connection buffers in each direction, about as many as the kernel's buffers for a socket.
-/// A simulated client never sends more than this without reading.
+/// The number of bytes that a connection buffers in each direction. It is about the size of the kernel's buffers for a
+/// socket. A simulated client never sends more than this amount without reading.
 const SOCKET_BYTES: usize = 256 << 10;
 
 /// The ports that clients connect to. Clones share them.
@@ -57,7 +57,7 @@ impl Gates {
         let (reading, writing) = tokio::io::split(wire);
         let door = gate.door.clone();
         gate.runtime.spawn(async move {
-            // The result is ignored, because a client may disconnect at any time.
+            // The result of `converse` below is ignored, because a client may disconnect at any time.
             let place = Arc::new(Place::alone());
             let _ = line::converse(Box::new(reading), Box::new(writing), door, place).await;
         });

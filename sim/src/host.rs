@@ -76,8 +76,8 @@ pub struct Site {
     pub gates: Gates,
     /// The deliberate bugs that this run includes.
     pub plants: Plants,
-    /// When brokers sync. Brokers that acknowledge records before they sync them promise to survive `kill -9` and
-    /// nothing more. With such brokers, the simulation never cuts the power of a machine and never damages a disk.
+    /// When brokers sync their logs to disk. A broker that acknowledges records before it syncs them only guarantees
+    /// that they survive `kill -9`. With such brokers, the simulation never cuts the power and never damages a disk.
     pub fsync: Fsync,
 }
 
@@ -114,13 +114,13 @@ pub struct Host {
     running: Option<Running>,
     /// Whether the broker is stopped, as by SIGSTOP.
     pub is_stopped: bool,
-    /// Whether the machine was given up, so that it is not switched on again.
+    /// Whether the machine was taken out of service, so that it is not switched on again.
     pub is_scrapped: bool,
     /// The last reason why the broker failed to start, if it ever did.
     pub refusal: Option<String>,
-    /// Whether the machine lost power and its broker has not served since. Each log has a small file that names its
-    /// last acknowledged entry. This file is synced only from time to time, so after a loss of power it may name an
-    /// older entry. If the log then loses its last entries, it cannot detect the loss.
+    /// Whether the machine lost power and its broker has not served clients since. Each log has a file `committed` that
+    /// names its last acknowledged entry. This file is synced only from time to time, so after a loss of power it may
+    /// name an older entry. If the log then loses its last entries, it cannot detect the loss.
     pub has_old_notes: bool,
     /// The number of crashes so far. It makes the random effects of each crash different.
     crashes: u64,
@@ -353,7 +353,8 @@ impl Host {
         self.is_stopped = false;
     }
 
-    /// Copies the disk. If the run includes the bug `restored_backup`, the copy replaces the disk at the next crash.
+    /// Makes a backup of the disk. If the run includes the deliberate bug `restored_backup`, the backup replaces the
+    /// disk at the next crash.
     pub fn back_up(&mut self) {
         self.backup = Some(self.disk.kill());
     }
@@ -361,7 +362,7 @@ impl Host {
     /// Calls a function with the broker, if it is serving.
     pub fn look<T>(&self, into: impl FnOnce(&Node) -> T) -> Option<T> {
         let running = self.running.as_ref()?;
-        // Code that asks for the time inside of the runtime gets the broker's time.
+        // Enter the broker's runtime, so that code that reads the clock gets the broker's simulated time.
         let _inside = running.runtime.enter();
         match &*running.node.lock() {
             Outcome::Serving(node) => Some(into(node)),
@@ -403,7 +404,8 @@ impl Host {
         self.site.gates.reset(self.id);
     }
 
-    /// Runs a task on the machine's broker in the background, if the broker is serving. Returns whether it is.
+    /// Runs a task on the machine's broker in the background. Returns false, and does nothing, if the broker is not
+    /// serving.
     pub fn spawn<F>(&self, work: impl FnOnce(Access) -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,

@@ -13,7 +13,7 @@ use aklight_sim::world::{self, Variant};
 use aklight_sim::{entropy, standstill, watchdog};
 use clap::Parser;
 
-/// The seeds that failed once. They run before all others.
+/// The seeds that have failed in the past. They run before all other seeds.
 const REGRESSIONS: &str = include_str!("../seeds/regressions.txt");
 
 /// The number of seeds in a run that is limited by time.
@@ -130,8 +130,8 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
 fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let mut seeds = Vec::new();
-    // The seeds in the regression file once failed in runs with several brokers that sync before they acknowledge. So
-    // only runs of this kind repeat them.
+    // The seeds in the regression file failed in the default kind of run: several brokers that sync before they
+    // acknowledge. So these seeds are repeated only in the default kind of run.
     if args.plant.is_none() && !args.syncs_later && !args.alone {
         seeds.extend(regressions());
     }

@@ -318,9 +318,8 @@ impl Nemesis {
         }
     }
 
-    /// Sets the clock of a random machine wrong by up to minutes, hours, days or years, in either direction. In half of
-    /// the cases the machine also loses power, as when the battery of its clock is dead, and starts again with the
-    /// wrong time.
+    /// Makes the clock of a random machine fast or slow by up to minutes, hours, days or years. In half of the cases
+    /// the machine also loses power and restarts with the wrong time, as if the battery of its clock were dead.
     fn set_clock(&mut self, hosts: &mut [Host], now_us: u64) {
         let ids: Vec<_> = hosts.iter().filter(|host| !host.is_scrapped).map(|h| h.id).collect();
         let Some(id) = self.dice.pick(&ids).copied() else { return };

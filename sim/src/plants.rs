@@ -13,11 +13,11 @@ use aklight_store::transport::Kind;
 /// The deliberate bugs that a run includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Plants {
-    /// The disk reports the log's segments, and the file that holds the log's last acknowledged entry, as synced, but
-    /// syncs them only before the next write. So records are acknowledged before they are synced. (If that file were
-    /// synced correctly, the broker would detect the loss by itself and not continue.)
+    /// The disk reports a sync as done, but performs it only before the next write. So records are acknowledged before
+    /// they are synced. This affects the log's segments and the file `committed`, which names the last acknowledged
+    /// entry. (If that file were synced correctly, the broker would detect the loss by itself and not continue.)
     pub early_sync: bool,
-    /// The disk forgets the vote in a crash, so that a broker can vote twice in one term.
+    /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
     pub forgotten_vote: bool,
     /// A crashed broker comes back with an older state of its disk, as if somebody had restored a backup.
     pub restored_backup: bool,
@@ -79,7 +79,8 @@ impl Plant {
         Self::HastyRetention,
     ];
 
-    /// Returns the promises of AKLight that the bug breaks. The bug counts as found when one of them is broken.
+    /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
+    /// violation of one of them.
     #[must_use]
     pub const fn breaks(self) -> &'static [Rule] {
         match self {

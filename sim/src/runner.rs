@@ -37,7 +37,7 @@ pub struct Batch {
 pub struct Summary {
     /// The number of seeds that were run.
     pub seeds: u64,
-    /// The seeds that failed. If the runs include a deliberate bug, the seeds that found it.
+    /// The seeds that failed. If the runs include a deliberate bug, these are the seeds that found the bug.
     pub bad: Vec<u64>,
     /// The simulated time of all seeds together.
     pub simulated_us: u64,

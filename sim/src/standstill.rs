@@ -32,7 +32,7 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
         unsafe { time.write(libc::timespec { tv_sec: BEGIN_S.into(), tv_nsec: 0 }) };
         return 0;
     }
-    // SAFETY: the kernel requires the same as this function requires from its caller.
+    // SAFETY: the system call needs a writable `timespec`, which the caller of this function guarantees.
     let outcome = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
     c_int::try_from(outcome).unwrap_or(-1)
 }

@@ -1,5 +1,5 @@
-//! Reports events to the oracle, which checks the promises of AKLight. Also assigns the numbers by which the reports
-//! identify records, connections and questions.
+//! Reports events to the test oracle, which checks the guarantees of AKLight. Also assigns the numbers that identify
+//! records, connections and requests in these reports.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -88,8 +88,8 @@ impl Teller {
         inner.connections
     }
 
-    /// Reports that a client asks for the end offsets of partitions. Returns the number of the question, which the
-    /// report of the answer must contain.
+    /// Reports that a client asks for the end offsets of partitions. Returns a number that identifies the request.
+    /// The caller must include this number when it reports the answer.
     pub fn ask_ends(&self) -> u64 {
         let question = {
             let mut inner = self.inner.lock();
@@ -118,7 +118,8 @@ impl Teller {
         self.inner.lock().last_ack_us
     }
 
-    /// Ends the history. Returns the violations, and the number of further violations that were left out.
+    /// Ends the recording of events. Returns the violations that the test oracle found, and the number of further
+    /// violations that were left out of the list.
     #[must_use]
     pub fn finish(&self) -> (Vec<Violation>, u64) {
         let unused = Oracle::new(LIMITS);

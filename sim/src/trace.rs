@@ -42,7 +42,7 @@ impl Trace {
         self.shared.now_us.load(Ordering::Relaxed)
     }
 
-    /// Adds an event to the digest. The numbers distinguish it from similar events.
+    /// Adds an event to the digest (the hash of all events). `numbers` distinguishes the event from similar events.
     pub fn note(&self, what: &str, numbers: &[u64]) {
         let mut digest = self.shared.digest.load(Ordering::Relaxed);
         digest = mixed(digest ^ u64::from(crc32c::crc32c(what.as_bytes())) ^ self.now_us());

@@ -11,7 +11,7 @@ use nix::sys::time::TimeValLike;
 /// The maximum processor time of a process that simulates one seed. Most seeds take seconds.
 const USED_MAX: Duration = Duration::from_secs(300);
 
-/// The minimum processor time between two checks. A process that uses less is idle.
+/// The minimum processor time that a working process uses between two checks. A process that uses less is idle.
 const WORK_MIN: Duration = Duration::from_millis(1);
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -57,8 +57,8 @@ pub struct Variant {
     pub alone: bool,
 }
 
-/// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. It is long enough
-/// that processes die in between.
+/// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
+/// enough for processes to be killed between an acknowledgement and its sync.
 const FSYNC_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The result of a run.
@@ -70,7 +70,7 @@ pub struct Report {
     pub digest: u64,
     /// The simulated time that the run took.
     pub simulated_us: u64,
-    /// How many records clients sent, got acknowledged and received.
+    /// The numbers of records that clients sent, that brokers acknowledged, and that clients received.
     pub counts: Counts,
     /// The number of faults that occurred.
     pub troubles: Troubles,

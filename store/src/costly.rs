@@ -16,7 +16,7 @@ impl Default for Costly {
 }
 
 impl Costly {
-    /// Runs a piece of work when its turn comes.
+    /// Waits until all earlier work has finished, and then runs `work`.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.0.acquire().await;
         match Handle::current().runtime_flavor() {

@@ -69,7 +69,7 @@ pub enum DataDirError {
         "broker {broker} was removed from cluster {cluster}, as {} says, and the number of a removed broker is not used again: add this broker under a new number (aklight cluster add NEW@HOST:7090), and start it with --node-id NEW and an empty --data-dir. If this broker was not removed (for example because the folder is an old copy of another cluster), delete \"is_removed\" from that file: the broker then asks the other brokers again", file.display()
     )]
     Removed {
-        /// The `broker.json` that says so.
+        /// The file `broker.json` that records the removal.
         file: PathBuf,
         /// The broker.
         broker: BrokerId,
@@ -108,7 +108,7 @@ pub struct Identity {
     /// The id of the cluster; empty until the cluster is formed or joined.
     #[serde(default)]
     pub cluster: String,
-    /// The brokers that formed the cluster, as id and address, if this folder existed then.
+    /// The id and address of each broker that formed the cluster, if this folder existed when it was formed.
     #[serde(default)]
     pub founders: Vec<(u64, String)>,
     /// The other brokers of the cluster as they were last known, as id and address. A broker that shares its records
@@ -251,7 +251,7 @@ impl DataDir {
         }
     }
 
-    /// Changes the content of `broker.json`. Writes the file if it does not contain the result yet.
+    /// Applies `change` to the content of `broker.json`. Writes the file unless it has the new content already.
     fn note(&self, change: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
         let mut kept = self.kept.lock();
         let mut identity = Identity { version: VERSION, ..kept.identity.clone() };
@@ -292,8 +292,9 @@ impl DataDir {
         self.dir.join("metadata.log")
     }
 
-    /// Checks that the folder of a log exists, unless it may not have been created yet. A log that other brokers rely
-    /// on must not begin empty without an error. The folder of a broker that is alone in its cluster is not checked.
+    /// Checks that the folder of a log exists, unless the log may not have been created yet. Other brokers rely on
+    /// the log, so a lost log must not be silently replaced by an empty one. If this broker is alone in its cluster,
+    /// nothing is checked.
     ///
     /// # Errors
     /// When the folder existed before and is missing now.

@@ -18,7 +18,7 @@ pub enum StoreError {
     /// The cluster knows no such consumer.
     #[error("{0}")]
     NoConsumer(String),
-    /// The request makes no sense, whatever the state of the cluster.
+    /// The request is invalid, regardless of the state of the cluster.
     #[error("{0}")]
     Invalid(String),
     /// The caller has no permission, or this broker does not allow the request.

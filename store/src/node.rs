@@ -57,7 +57,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How often a starting broker that waits for the other brokers asks them whether it is still a member of the cluster.
 const LET_GO_EVERY: Duration = Duration::from_secs(10);
 
-/// The number of pauses after which a broker reports again that it waits for its cluster.
+/// The number of checks (one every `PAUSE`) between two warnings that this broker is still waiting for its cluster.
 const TELL_EVERY: u32 = 50;
 
 /// The function that opens the log in a folder. It also starts the thread that writes the log, unless a simulation runs
@@ -305,8 +305,8 @@ impl Foundation<'_> {
         Ok(self.open(&id.to_string(), dir).await?.0)
     }
 
-    /// Waits for `help`, which needs the other brokers, unless they report that this broker was removed. They do not
-    /// help a removed broker, so it would wait for ever.
+    /// Waits for the future `help`, which needs answers from the other brokers. Returns an error if they report that
+    /// this broker was removed. They do not serve a removed broker, so `help` would never complete.
     async fn unless_let_go<T>(
         &self,
         help: impl Future<Output = Result<T, NodeError>>,

@@ -31,7 +31,8 @@ const ALONE: i64 = i64::MIN;
 pub struct Stamp {
     clock: SharedClock,
     last_us: AtomicU64,
-    /// The time that the brokers agree on minus this machine's monotonic time, or [`ALONE`].
+    /// The offset, in microseconds, from this machine's monotonic clock to the time that the brokers agree on, or
+    /// [`ALONE`].
     agreed_us: AtomicI64,
 }
 
@@ -48,8 +49,8 @@ impl Stamp {
         self.last_us.fetch_max(stored_us, Ordering::Relaxed);
     }
 
-    /// Returns the current time in microseconds since the Unix epoch. If the last timestamp is too far ahead of this
-    /// time, the next timestamps continue from this time. So call this before [`Self::next_us`].
+    /// Returns the current time in microseconds since the Unix epoch. Also resets the last timestamp to the current
+    /// time if it is too far ahead. So call this function before [`Self::next_us`].
     pub fn now_us(&self) -> u64 {
         let agreed_us = self.agreed_us.load(Ordering::Relaxed);
         let now_us = match agreed_us {

@@ -117,7 +117,7 @@ pub enum Ending {
 /// The number of bytes that one permit of a memory budget stands for.
 pub const PERMIT_BYTES: usize = 1024;
 
-/// Returns the number of permits for this many bytes, at least one.
+/// Returns the number of memory budget permits that `bytes` bytes need, at least one.
 #[must_use]
 pub fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(PERMIT_BYTES).max(1)).unwrap_or(u32::MAX)

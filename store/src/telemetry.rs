@@ -1,5 +1,5 @@
-//! The events and counters that show the state of a broker. They are created before everything else, so that a broker
-//! that waits for others can report it.
+//! The events and counters that show the state of a broker. They are created before everything else, so that a
+//! starting broker can report that it is waiting for other brokers.
 
 use std::sync::Arc;
 

@@ -198,7 +198,8 @@ impl Writer {
     }
 }
 
-/// Refuses headers while a broker of the cluster may be unable to read them. They would stop its partition.
+/// Refuses records with headers while a broker of the cluster may be too old to read them. Such a record would stop
+/// the partition on that broker.
 #[cold]
 fn check_headers_allowed(store: &Store) -> Result<(), StoreError> {
     if store.sessions.metadata().level() >= LEVEL_HEADERS {

@@ -1,7 +1,7 @@
-//! The resources that this machine, or the container around this process, has and has used.
+//! Reads the available and the used resources of this machine, or of the container in which this process runs.
 //!
-//! Everything is read from the kernel's own files. A file that is missing or has unexpected content is ignored, because
-//! a container may hide any of them.
+//! Everything is read from the kernel's own files. A file that is missing or has unexpected content is ignored,
+//! because a container may hide any of them.
 
 use std::fs;
 use std::num::NonZero;
@@ -35,8 +35,8 @@ pub(crate) fn peak_rss() -> u64 {
     field_kib(&read(Path::new("/proc/self/status")), "VmHWM:").unwrap_or(0)
 }
 
-/// Returns the number of bytes that may be allocated here. This is the smallest amount that the machine or a cgroup
-/// around this process has left, minus a reserve.
+/// Returns the number of bytes that this process may allocate. This is the smallest amount of memory that is left
+/// on the machine or in any cgroup that contains this process, minus a reserve.
 pub(crate) fn memory_available() -> u64 {
     let machine = field_kib(&read(Path::new("/proc/meminfo")), "MemAvailable:");
     let groups = cgroup_left(Path::new("/sys/fs/cgroup"), &read(Path::new("/proc/self/cgroup")));

@@ -15,8 +15,8 @@ use crate::switch::Switch;
 /// filled.
 const BLOCK_MIB: u64 = 8;
 
-/// The smallest size of a memory page in bytes. The kernel provides a page only when it is written, so one write in
-/// each is enough.
+/// The smallest size of a memory page in bytes. The kernel allocates a page when it is first written, so one write per
+/// page is enough to make memory resident.
 const PAGE_BYTES: usize = 4096;
 
 /// How often all pages are written again, so that the kernel does not swap them out as unused.
@@ -76,7 +76,7 @@ fn fresh_block(mib: u64) -> Option<Vec<u8>> {
     Some(block)
 }
 
-/// Writes different content to every page, so that the kernel cannot merge any two of them.
+/// Writes different content to every page of the block, so that the kernel cannot merge any two pages of the block.
 fn touch(block: &mut [u8], round: u8) {
     for (n, page) in block.chunks_mut(PAGE_BYTES).enumerate() {
         page[0] = round;

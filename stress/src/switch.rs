@@ -1,7 +1,8 @@
-//! The switch that controls all threads that load the machine. Its state is work, rest, or the end with its reason.
+//! The shared state that controls all threads that load the machine. It says whether the threads work or rest, or that
+//! the run has ended and why.
 //!
-//! A mutex guards the state, and a condition variable wakes the threads that wait for a change. The end is final: the
-//! first reason is kept, and no phase can follow.
+//! A mutex guards the state, and a condition variable wakes the threads that wait for a change. The end of the run is
+//! final: the first reason is kept, and the threads cannot be made to work or rest again.
 
 use std::io;
 use std::sync::Arc;

@@ -32,7 +32,8 @@ pub enum Acks {
 /// How long to wait before the next check whether all partitions of a new cluster have leaders.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
-/// The maximum number of checks whether all partitions of a new cluster have leaders. A cluster starts within seconds.
+/// The maximum number of times to check that all partitions of a new cluster have leaders. A cluster starts within
+/// seconds.
 const ASKS_MAX: usize = 1_500;
 
 /// How records are acknowledged, and whether there is only one partition.

@@ -148,7 +148,7 @@ struct MqttPublisher {
 }
 
 impl MqttPublisher {
-    // Packet ids are 1 to 65,535, far more than the records that are unacknowledged at the same time.
+    // Packet ids range from 1 to 65,535. Far fewer records than that are unacknowledged at the same time.
     fn id(&self) -> u16 {
         u16::try_from(self.sent % 65_535).unwrap_or(0) + 1
     }

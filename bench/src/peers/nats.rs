@@ -31,8 +31,7 @@ const HELLO: &[u8] =
 /// The beginning of JetStream's answer to a stored record.
 const STORED: &[u8] = b"{\"stream\":";
 
-/// How long to wait before a cluster without a leader is asked again for its leader, and the maximum number of
-/// requests.
+/// The pause before a request is repeated to a cluster that has no leader yet, and the maximum number of attempts.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 const ASKS_MAX: usize = 300;
 
@@ -42,10 +41,11 @@ const PATIENCE_MS: u16 = 500;
 /// How long the client waits for a new stream, including the election of its leader, in milliseconds.
 const CREATE_MS: u16 = 20_000;
 
-/// The text before the number of a stream's leader in the information about the stream.
+/// The text that precedes the leader's number in JetStream's answer to a `STREAM.INFO` request.
 const LEADER: &[u8] = b"\"leader\":\"bench-";
 
-/// How many times a new stream must name its leader and store a record before it is measured.
+/// The number of checks that a new replicated stream must pass before it is measured. In each check, the stream must
+/// report a leader and store a record.
 const STEADY: usize = 20;
 
 /// How NATS is used.
@@ -155,8 +155,8 @@ impl Nats {
         Ok(wire)
     }
 
-    /// Repeats a request until the answer is right. Each request has a connection of its own, so that a late answer is
-    /// not taken for the answer to the next request.
+    /// Repeats a request until `is_right` accepts the answer. Each request has a connection of its own, so that a late
+    /// answer is not mistaken for the answer to the next request.
     fn until(
         self,
         server: SocketAddr,
@@ -181,7 +181,7 @@ fn is_refused(answer: &[u8]) -> bool {
     memmem::find(answer, b"\"error\"").is_some()
 }
 
-/// Converts a topic to a subject.
+/// Converts a topic to a subject, which is the NATS equivalent of a topic.
 fn subject(topic: &[u8]) -> String {
     String::from_utf8_lossy(topic).replace('/', ".")
 }
@@ -281,8 +281,8 @@ struct NatsPublisher {
     load: Arc<Load>,
     share: Share,
     way: Nats,
-    // The lines `PUB subject reply bytes` of all topics one after another, and the position in `heads` at which each
-    // ends.
+    // `heads` holds the lines `PUB subject reply bytes` of all topics, one after another. `ends` holds the position at
+    // which each line ends.
     heads: Vec<u8>,
     ends: Vec<usize>,
     sent: u64,
@@ -367,8 +367,8 @@ impl Feed for NatsFeed {
             out.extend_from_slice(format!("SUB {} 1\r\nPING\r\n", self.filter).as_bytes());
             return;
         }
-        // All clients of a server share the names of inboxes. The address of `self` makes this connection's names
-        // unique.
+        // All clients of a server share one namespace for inboxes (the subjects on which they receive replies). The
+        // memory address of `self` makes this connection's inbox names unique.
         let own = std::ptr::from_ref(self).addr();
         let policy = if self.is_live { "new" } else { "all" };
         let config = format!(

@@ -103,8 +103,8 @@ struct RedisPublisher {
     load: Arc<Load>,
     share: Share,
     way: Redis,
-    // The bytes before the payload for all topics, one after another, and the position in `heads` at which those of
-    // each topic end.
+    // `heads` holds, for one topic after another, the part of the command that precedes the payload. `ends` holds the
+    // position at which each part ends.
     heads: Vec<u8>,
     ends: Vec<usize>,
     sent: u64,
@@ -207,7 +207,8 @@ impl Entries {
 /// Reads the stored records of some topics with `XRANGE`, several streams at the same time.
 struct Ranges {
     load: Arc<Load>,
-    // The topics with an unanswered request, in the order of the answers, and the topics that are not read yet.
+    // `begun` holds the topics with an unanswered request, in the order in which the answers will arrive. `topics`
+    // holds the topics that are not read yet.
     begun: VecDeque<usize>,
     topics: VecDeque<usize>,
     entries: Entries,
@@ -278,7 +279,7 @@ impl Feed for Ranges {
 /// Reads the stream of all topics with `XREAD BLOCK`, from its beginning.
 struct Blocking {
     entries: Entries,
-    // The number of parsed tokens of the answer's beginning: `*1 *2 $stream *n`.
+    // The number of tokens parsed so far in the header of the current answer, which is `*1 *2 $stream *n`.
     heads: usize,
 }
 

@@ -8,15 +8,15 @@ use memchr::memchr;
 /// A token of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Token<'a> {
-    /// The beginning of an array with this number of elements.
+    /// The beginning of an array, with the number of its elements.
     Array(u64),
-    /// Bytes.
+    /// A bulk string, which may hold any bytes.
     Bulk(&'a [u8]),
     /// A number.
     Number(i64),
     /// A status such as `OK`.
     Word(&'a [u8]),
-    /// A null array or null bytes.
+    /// A null array or a null bulk string.
     Nil,
 }
 

@@ -1,4 +1,4 @@
-//! Formats numbers for readers, with at most two decimals and with thousands separators.
+//! Formats numbers for people to read, with at most two decimals and with thousands separators.
 
 /// Formats a figure.
 pub fn shown(value: f64) -> String {

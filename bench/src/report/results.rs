@@ -68,7 +68,8 @@ impl<'a> Results<'a> {
         self.outcomes.iter().filter_map(|outcome| Some((outcome, outcome.error.as_deref()?)))
     }
 
-    /// Compares AKLight's figure in a row with its goal. Returns `None` if the figures for that are missing.
+    /// Compares AKLight's result in a row of the report with its goal. Returns `None` if a measurement that the
+    /// comparison needs is missing.
     pub fn verdict(&self, row: &Row, goal: &Goal) -> Option<Verdict> {
         let unit = self.measures(row.key).into_iter().find(|(name, _)| *name == goal.measure)?.1;
         let (wanted, against) = match goal.target {
@@ -87,7 +88,7 @@ impl<'a> Results<'a> {
         Some(Verdict { reached, against: Some(against), is_met })
     }
 
-    // Returns the system with the best median that is not AKLight.
+    // Returns the system, other than AKLight, that has the best median.
     fn best_peer(&self, row: &Row, measure: &str, unit: Unit) -> Option<&'static str> {
         let peers = row.systems.iter().filter(|system| !system.starts_with("aklight"));
         let medians =

@@ -10,7 +10,7 @@ pub const INK: &str = "#767d86";
 pub const OWN: &str = "#2f7fd8";
 /// The colour of AKLight's variants, such as `aklight cumulative`, and of its second curve in a chart.
 pub const OWN_PALE: &str = "#7fb2ea";
-/// The colour of a peer.
+/// The colour of the systems that AKLight is compared with.
 pub const PEER: &str = "#9aa1aa";
 
 /// A picture to which shapes are added.
@@ -20,7 +20,7 @@ pub struct Picture {
     body: String,
 }
 
-/// The direction in which a text extends from its point.
+/// The alignment of a text relative to the point at which it is drawn.
 #[derive(Clone, Copy)]
 pub enum Anchor {
     /// The text extends to the right of its point.

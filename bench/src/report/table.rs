@@ -136,14 +136,14 @@ fn cell(
     Some(cell)
 }
 
-// For a figure without a goal, returns the ratio of AKLight to the best peer.
+// Returns the ratio of AKLight's result to that of the best other system. Used for results that have no goal.
 fn to_the_best(results: &Results<'_>, row: &Row, measure: &'static str) -> Option<String> {
     let system = row.systems.first()?;
     let verdict = results.verdict(row, &Goal { system, measure, target: Target::Best(1.0) })?;
     Some(format!("{} × {}", shown(verdict.reached), verdict.against?))
 }
 
-// Returns the texts for the figure that was reached, and for the goal with `met` or `missed`.
+// Returns two texts for the table: the result that AKLight reached, and its goal marked as `met` or `missed`.
 fn verdict(results: &Results<'_>, row: &Row, goal: &Goal, unit: Unit) -> (String, String) {
     let limit = if unit.more_is_better() { "≥" } else { "≤" };
     let whose = if goal.system == "aklight" { "" } else { &goal.system["aklight ".len()..] };

@@ -13,8 +13,8 @@ use crate::server::Fleet;
 use crate::usage::disk_bytes;
 use crate::work::float;
 
-/// The broker's folder is scanned every so many seconds. This is often enough: a segment usually exists for longer, and
-/// retention applies its limits only every ten seconds.
+/// The interval, in seconds, between scans of the broker's folder. This is often enough: a segment usually exists for
+/// longer than one interval, and retention applies its limits only every ten seconds.
 const FOLDER_EVERY: usize = 5;
 
 /// The figures of one second of a run.
@@ -48,7 +48,7 @@ impl Clerk {
     /// Creates a collector whose first second begins when the first record is due.
     ///
     /// # Errors
-    /// Never with the bounds of `drive::histogram`.
+    /// Never, because the fixed bounds in `drive::histogram` are valid.
     pub fn new(first_ns: u64) -> anyhow::Result<Self> {
         Ok(Self {
             acks: histogram()?,

@@ -46,7 +46,8 @@ impl Crowd {
         Self::of(stage.sender(fleet)?, receivers, stage.sizes.window)
     }
 
-    /// Creates a crowd from existing connections, with a window of `window` records.
+    /// Combines an existing producer and subscribers. The producer stays at most `window` records ahead of the slowest
+    /// active subscriber.
     ///
     /// # Errors
     /// When the window does not fit into memory.
@@ -85,7 +86,7 @@ impl Crowd {
     /// receives.
     ///
     /// # Errors
-    /// When the system fails, or falls silent though it owes records.
+    /// When the system fails, or falls silent before it has delivered all records.
     pub fn step(
         &mut self,
         readers: usize,

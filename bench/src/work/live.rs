@@ -23,7 +23,7 @@ const RATE: u64 = 10_000;
 /// The time between the start of the round and the first due record, in nanoseconds.
 const LEAD_NS: u64 = 1_000_000;
 
-/// The round fails if nothing is received for this time.
+/// The round fails if nothing is received for `SILENCE_SECONDS` seconds.
 const SILENCE_SECONDS: f64 = 10.0;
 
 /// Measures the latency of records to one subscriber.

@@ -14,7 +14,7 @@ use crate::peers::Wanted;
 use crate::receive::Receiver;
 use crate::usage::own_cpu_seconds;
 
-/// The number of the topic that is read alone. It is in the middle of the thousand topics.
+/// The number of the topic that the single-topic measurement reads. It is in the middle of the thousand topics.
 const TOPIC: usize = 500;
 
 /// Measures how fast all records are read.

@@ -15,8 +15,8 @@ const WINDOW_BYTES: u64 = 64 << 20;
 /// The maximum number of bytes that are sent to measure one point of a curve.
 const POINT_BYTES: u64 = 4 << 30;
 
-/// A point of a curve in the report: its position on the axis, the name of its rate, and the name of the server's
-/// processor time.
+/// A point of a curve in the report: its position on the x-axis, and the names of its two results (the rate and the
+/// server's processor time).
 struct Point(usize, &'static str, &'static str);
 
 const SIZES: [Point; 7] = [

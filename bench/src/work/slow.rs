@@ -21,15 +21,15 @@ use crate::wire::wait_ns;
 /// The number of subscribers that read all the time. One more stops reading.
 const FAST: usize = 9;
 
-/// How long the slow subscriber may receive nothing before the bench assumes that it will receive nothing more. A
-/// server may be silent while it reads the missed records from its storage, but every server that is measured here
-/// needs less time for that.
+/// How long, in seconds, the bench waits for the slow subscriber's next record before it assumes that no more will
+/// come. A server may be silent while it reads the missed records from its storage, but every measured server does
+/// that within this limit.
 const SILENCE_SECONDS: f64 = 5.0;
 
 /// Measures how one subscriber that stops reading affects nine others.
 ///
 /// # Errors
-/// When the system fails, or the nine do not receive every record.
+/// When the system fails, or the other nine subscribers do not receive every record.
 pub fn one_stops(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let fleet = stage.start(1)?;
     let mut crowd = Crowd::gather(stage, &fleet, FAST + 1)?;
@@ -81,8 +81,8 @@ fn phase(crowd: &mut Crowd, readers: usize, seconds: f64) -> anyhow::Result<Phas
     Ok(Phase { deliveries_a_second: float(deliveries) / seconds_since(begin_ns), took })
 }
 
-/// Lets the slow subscriber read on, and measures what happens to it: it receives the rest, is disconnected, or
-/// receives nothing more.
+/// Lets the slow subscriber resume reading, and measures what happens to it: it receives the remaining records, is
+/// disconnected, or receives nothing more.
 fn fate(crowd: &mut Crowd) -> anyhow::Result<Vec<Measure>> {
     let sent = crowd.sent;
     let slow = &mut crowd.receivers[FAST];

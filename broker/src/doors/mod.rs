@@ -1,7 +1,7 @@
 //! The network interfaces of the broker. Each module serves one protocol and is independent of the others.
 //!
-//! Each has two entries. `serve` accepts TCP connections. `converse` serves one connection over any reader and writer,
-//! so that a test or the simulation can use it without a socket.
+//! Each module has two entry points. `serve` accepts TCP connections. `converse` serves one connection over any reader
+//! and writer, so that a test or the simulation can use it without a socket.
 
 pub mod http;
 pub mod line;

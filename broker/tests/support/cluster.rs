@@ -34,8 +34,8 @@ struct Seat {
 }
 
 impl Cluster {
-    /// Starts this number of brokers. Waits until they have formed a cluster, and all of them know
-    /// the leader of each group.
+    /// Starts the given number of brokers. Waits until they have formed a cluster, and all of them
+    /// know the leader of each Raft group.
     pub fn start(brokers: u64, flags: &[&str]) -> Self {
         let mut cluster = Self::planned(brokers, flags);
         cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
@@ -182,8 +182,8 @@ impl Cluster {
         view["groups"].as_array()?.iter().find(|g| g["group"] == group).cloned()
     }
 
-    /// Returns the leader of a group as a broker sees it. A leader counts only if it has reported
-    /// itself that it leads.
+    /// Returns the leader of a Raft group as broker `id` sees it. A broker counts as the leader
+    /// only if it has itself reported that it leads.
     pub fn leader(&self, id: u64, group: &str) -> Option<u64> {
         let group = self.group(id, group)?;
         let told = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
@@ -210,9 +210,9 @@ impl Cluster {
         }
     }
 
-    /// Returns every record of a broker as (partition, offset, the line without both), and checks
-    /// that the offsets have no gaps. First asks the broker where each partition ends. It must then
-    /// show all records up to there.
+    /// Returns every record of a broker as (partition, offset, the rest of the line), and checks
+    /// that the offsets have no gaps. First asks the broker for the end offset of each partition.
+    /// The broker must then return all records up to those offsets.
     pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
         self.records_from(id, 0)
     }

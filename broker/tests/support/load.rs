@@ -28,7 +28,8 @@ pub struct Place {
     connection: u64,
 }
 
-/// The answers that a client got: the place of each of its numbered records.
+/// The acknowledgements that a client got: the partition and offset of each of its numbered
+/// records.
 pub struct Told {
     pub name: &'static str,
     once: bool,
@@ -53,7 +54,7 @@ impl Load {
         Self { ended, clients: clients.into() }
     }
 
-    /// Waits until each client has got this many more answers.
+    /// Waits until each client has got `more` additional acknowledgements.
     pub fn wait_for_more(&self, more: usize) {
         let goals: Vec<_> = self.clients.iter().map(|(told, _)| told.count() + more).collect();
         wait_for("the clients are answered", || {
@@ -111,8 +112,9 @@ impl Told {
         true
     }
 
-    /// Compares the answers with the stored records. Each acknowledged record is at its place, no
-    /// record is stored twice, and the records of one connection and one key are in order.
+    /// Compares the answers with the stored records. Checks that each acknowledged record is at its
+    /// acknowledged partition and offset, that no record is stored twice, and that the records of
+    /// one connection and one key are in order.
     pub fn check(&self, stored: &[(u32, u64, String)]) {
         let prefix = format!("load/{}|", self.name);
         let mut places = BTreeMap::new();

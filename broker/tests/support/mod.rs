@@ -147,8 +147,8 @@ pub fn damage(path: &Path, text: &[u8]) {
 }
 
 fn place_of(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    // Segments end with megabytes of preallocated zeros. On a busy machine, a debug build needs
-    // longer to search them than an isolated broker leads.
+    // Segments end with megabytes of preallocated zeros, which are skipped. On a busy machine, a
+    // debug build would search them for so long that an isolated broker would lose its leadership.
     const ZEROS: [u8; 4096] = [0; 4096];
     let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
     bytes[..bytes.len() - empty * ZEROS.len()].windows(text.len()).position(|window| window == text)

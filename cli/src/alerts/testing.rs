@@ -99,7 +99,7 @@ pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Connects to a broker. Waits for a broker that was just started.
+/// Connects to a broker. Retries for a while, in case the broker is just starting.
 async fn connected(brokers: &BrokerListArgs) -> anyhow::Result<Client> {
     let clock = SystemClock::new();
     loop {
@@ -112,7 +112,7 @@ async fn connected(brokers: &BrokerListArgs) -> anyhow::Result<Client> {
     }
 }
 
-/// Returns the consumers that are working. Waits for a consumer that was just started.
+/// Returns the consumers that are running. If there are none, waits for a while, in case one is just starting.
 async fn working(client: &mut Client) -> anyhow::Result<Vec<Watcher>> {
     let clock = SystemClock::new();
     let mut has_said = false;

@@ -21,11 +21,11 @@ use tar::{Builder, Header};
 
 use super::folders::{OFFSETS, brokers, identity, is_running, names};
 
-/// The file that says which entries were acknowledged. A log that ends before the last of these entries is treated as a
-/// log that lost entries.
+/// The name of the file that records which log entries were acknowledged. If a log ends before the last acknowledged
+/// entry, it is treated as having lost entries.
 const COMMITTED: &str = "committed";
 
-/// The small files of a log that must match its segments and each other.
+/// The names of a log's small state files. Their copies must be consistent with the segments and with each other.
 const MARKS: [&str; 3] = ["vote", "purged", "checkpoint"];
 
 /// The number of bytes that are read at once when a file is searched from its end.
@@ -172,7 +172,7 @@ fn written(file: &File, size: u64) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Files of one log that match each other, so that a copy of them can be opened as a log.
+/// A consistent set of the files of one log. A copy of these files can be opened as a log.
 struct Snapshot {
     /// The small files: their names and contents.
     small: Vec<(&'static str, Vec<u8>)>,

@@ -24,7 +24,7 @@ use crate::verify::{Findings, folders as checks};
 /// The subfolder of the target folder in which a backup is unpacked.
 const BESIDE: &str = "restoring";
 
-/// The subfolder that holds the old data until the backup is in its place.
+/// The subfolder that holds the old data until the restored files have replaced it.
 const REPLACED: &str = "replaced";
 
 /// How long the command waits for a connection to another broker of the cluster.
@@ -55,7 +55,7 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpa
         );
     }
     let old = brokers(dir).with_context(unwritable)?;
-    // The locks are held until the backup is in its place, so that no broker starts before.
+    // The locks are held until the restore is complete, so that no broker can start in the meantime.
     let mut locks = Vec::new();
     for broker in &old {
         let folder = dir.join(broker);
@@ -177,8 +177,8 @@ fn make(dir: &Path, folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         fs::create_dir_all(folder)?;
         let owner = fs::metadata(dir)?;
-        // A failure to change the owner is ignored. The right to change the owner is missing only in a container, whose
-        // only user is the one that needs the folder.
+        // A failure to change the owner is ignored. The permission to do so is missing only in a container. A container
+        // has only one user, and that user is the one who needs the folder.
         let _ = chown(folder, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(())
@@ -219,9 +219,9 @@ fn move_all(
     Ok(())
 }
 
-/// Gives restored files to the owner of `dir`, because root may restore data that a service of another user reads.
-/// Without the right to change the owner, the files keep their owner, because in a container the same user starts the
-/// service.
+/// Changes the owner of the restored files to the owner of `dir`, because root may restore data for a service that runs
+/// as another user. Without permission to change the owner, the files are left as they are. That happens in a
+/// container, where the user who restores the data also starts the service.
 fn give_to_owner_of(dir: &Path, path: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(dir)?;
     let is_ours = |path: &Path| {

@@ -30,7 +30,7 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 /// How long a broker may take to shut down. `docker stop` allows the same time in the project's compose file.
 const END_MAX: Duration = Duration::from_secs(20);
 
-/// How often it is checked whether a process has ended.
+/// The interval between checks whether a process has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// One broker, whether it runs or not.

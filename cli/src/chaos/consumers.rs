@@ -1,12 +1,12 @@
-//! Persistent consumers, which connect to changing brokers and must receive every record.
+//! Persistent consumers, which connect to one broker after another and must receive every record.
 //!
 //! A visit is one connection. The consumer registers, subscribes and receives records. From time to time it
 //! acknowledges the highest record of each partition and then sends a PING. After some seconds it disconnects without
 //! notice, so that the next visit begins with the records that were not acknowledged. After the producers have stopped,
 //! a visit lasts until the connection is lost or the run is over.
 //!
-//! The client's sessions that reconnect by themselves (`Subscription`) are not used. They would hide details that the
-//! oracle, which finds lost records, must know exactly, as `link` explains.
+//! The client library's `Subscription`, which reconnects by itself, is not used. It would hide details that the oracle
+//! (the checker that finds lost records) must know exactly. The module `link` explains this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

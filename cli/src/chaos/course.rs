@@ -61,7 +61,7 @@ impl Course {
 
     /// Waits until the run has reached the stage.
     pub async fn reaches(&mut self, stage: Stage) {
-        // An error means that the sender is gone, which happens only after the run is over.
+        // An error means that the channel's sender was dropped, which happens only after the run is over.
         let _ = self.stage.wait_for(|now| *now >= stage).await;
     }
 }

@@ -1,5 +1,6 @@
 //! Ends a run of `aklight chaos`: waits until the repaired cluster has settled, which means that all clients are served
-//! and all brokers hold the same records. Then reads these records, and compares them with what clients were told.
+//! and all brokers hold the same records. Then reads these records, and compares them with the replies that clients
+//! received.
 //!
 //! ```text
 //!  healed ─► producers get their last answers ─► a new record in each partition ─► consumers reach it
@@ -149,8 +150,8 @@ async fn partitions(course: &Course, address: &str) -> Result<Vec<PartitionInfo>
     Link::open(address, PATIENCE, &course.clock).await?.partitions().await
 }
 
-/// Reads every broker's copy of every partition, and reports the records to the oracle, which compares them with what
-/// clients were told. Returns the number of records that each broker holds.
+/// Reads every broker's copy of every partition, and reports the records to the oracle, which compares them with the
+/// replies that clients received. Returns the number of records that each broker holds.
 pub async fn read_copies(course: &Course) -> Vec<u64> {
     let mut all = Vec::new();
     for (n, address) in course.addresses.iter().enumerate() {

@@ -1,8 +1,9 @@
 //! One connection of a producer or consumer to a broker: sends commands, receives replies, and limits how long it waits
 //! for them.
 //!
-//! The clients in `common` reconnect by themselves and hide how they do it. The oracle, which checks what clients were
-//! told, must receive every reply and every lost connection as it happened, so this module uses the protocol directly.
+//! The clients in `common` reconnect by themselves and hide how they do it. The oracle, which checks the replies that
+//! clients received, must see every reply and every lost connection as it happened, so this module uses the protocol
+//! directly.
 
 use std::time::Duration;
 
@@ -66,8 +67,7 @@ impl Link {
         self.out.extend_from_slice(&line);
     }
 
-    /// Starts to measure how long a reply takes. Must be called for a command that is sent while no other reply is
-    /// expected.
+    /// Starts the timer for a reply. Must be called when a command is sent while no other reply is expected.
     pub fn begins_to_wait(&mut self) {
         self.heard_ms = self.clock.monotonic_ms();
     }

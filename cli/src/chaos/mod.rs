@@ -75,15 +75,15 @@ use crate::verify::folders::{self, Checked};
 /// How long a new cluster may take until it serves clients.
 const FORMING_MAX: Duration = Duration::from_secs(60);
 
-/// How long brokers that somebody else breaks may take to recover at the end of a run.
+/// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
 const AGAINST_ANSWER_MAX_MS: u64 = 180_000;
 
 /// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
 const PLAIN_PRODUCERS: u32 = 3;
 const ONCE_PRODUCERS: u32 = 2;
 
-/// The size of the small disk of one broker, without the space for the records that the producers send. Open log
-/// segments need a part of it, and the rest is a reserve.
+/// The base size of the small disk that one broker gets for disk-full faults. Space for the producers' records is added
+/// to it. Open log segments need a part of the base size, and the rest is a reserve.
 const SMALL_DISK_BYTES: u64 = 256 << 20;
 
 /// The maximum disk space that a record takes. This includes its share of the batch header, which is large in small
@@ -299,7 +299,7 @@ impl Chaos {
         findings.lines().for_each(|line| witness.wrong(line));
     }
 
-    /// Sends records to a cluster that somebody else breaks, and checks it.
+    /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
     async fn against(&self, addresses: Vec<String>) -> anyhow::Result<ExitCode> {
         let mut wishes = Wishes::new()?;
         if let Err(reason) = self.all_serve(&addresses, FORMING_MAX.as_millis() as u64).await {
@@ -396,7 +396,7 @@ impl Chaos {
     }
 }
 
-/// Receives Ctrl-C and SIGTERM, the requests to end.
+/// Receives the signals that end a run: Ctrl-C and SIGTERM.
 struct Wishes {
     interrupt: Signal,
     terminate: Signal,

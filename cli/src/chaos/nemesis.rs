@@ -83,7 +83,7 @@ pub struct Broken {
 pub struct Nemesis {
     pub brokers: Vec<Broker>,
     pub broken: Broken,
-    /// The small disk, and the index of the broker that has it.
+    /// The small disk that is used for disk-full faults, and the index of the broker that has it.
     small: Option<(usize, SmallDisk)>,
     /// The index of the broker that simulates a failure.
     feigning: Option<usize>,

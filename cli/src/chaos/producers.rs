@@ -14,8 +14,8 @@
 //! ```
 //!
 //! On each new connection, a producer with PRODUCE_ONCE first repeats the records that no broker has acknowledged or
-//! refused for good. After an ERR that is not for good, a producer waits for the outstanding replies before it opens
-//! the next connection.
+//! permanently refused. After a temporary ERR, a producer waits for the outstanding replies before it opens the next
+//! connection.
 //!
 //! Invariant: `owed` holds the requests that the broker has not answered yet on the current connection, in order.
 
@@ -42,11 +42,11 @@ const OWED_MAX: usize = 512;
 /// The number of keys of one producer. About one of four records has no key.
 const KEYS: u32 = 12;
 
-/// How long a connection waits for a reply, at least and at most.
+/// The range, in milliseconds, from which each connection's time limit for replies is chosen.
 const PATIENCE_MS: std::ops::Range<u64> = 2_000..10_000;
 
-/// The longest pause between two attempts to connect. It is short because real clients go to another broker at once.
-/// There is a pause because constant attempts on a dead port would test nothing.
+/// The longest pause between two attempts to connect. It is short, because real clients switch to another broker at
+/// once. It is not zero, because connecting to a closed port in a tight loop would test nothing.
 const PAUSE_MS_MAX: u64 = 400;
 
 /// One producer, over all its connections.

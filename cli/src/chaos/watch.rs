@@ -42,8 +42,8 @@ async fn ends_of_one_life(course: &Course, number: usize, broker: BrokerId) -> R
     let life = course.witness.connection();
     loop {
         let question = course.witness.asks_ends();
-        // A broker that knows no leader of a partition reports the end of its own copy, which may be incomplete. Such
-        // an end is ignored.
+        // A broker that knows no leader of a partition reports the end offset of its own copy, which may be incomplete.
+        // Such an offset is ignored.
         let sure = |partition: &PartitionInfo| partition.leader.is_some();
         for partition in link.partitions().await?.into_iter().filter(sure) {
             course.witness.end_seen(broker, life, (partition.id, partition.end), question);

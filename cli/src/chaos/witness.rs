@@ -28,7 +28,7 @@ const KEEP_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
 const LIMITS: Limits = Limits { settle_us_max: SETTLE_MAX_S * 1_000_000, keep_us: KEEP_US };
 
-/// The key and the topic of records that do not belong to this run.
+/// The placeholder key and topic numbers that are reported for records that do not belong to this run.
 const FOREIGN_KEY: u32 = u32::MAX;
 const FOREIGN_TOPIC: u16 = u16::MAX;
 
@@ -100,7 +100,7 @@ struct Judgement {
 }
 
 impl Witness {
-    /// Creates a witness that has observed nothing yet. The name `run` distinguishes its records from all others.
+    /// Creates an empty collector of observations. The name `run` distinguishes this run's records from all others.
     pub fn new(run: &str, clock: SharedClock) -> Self {
         let state = Judgement {
             oracle: Oracle::new(LIMITS),
@@ -209,15 +209,16 @@ impl Witness {
         question
     }
 
-    /// Reports the end offset that a broker returned for a partition. `life` stands for one run of the broker's
-    /// process. It is the number of the connection, because a connection never outlives the process.
+    /// Reports the end offset that a broker returned for a partition. `life` identifies one lifetime of the broker's
+    /// process. The number of the connection is used for it, because a connection never outlives the process.
     pub fn end_seen(&self, broker: BrokerId, life: u32, end: (PartitionId, Offset), question: u64) {
         let (partition, end) = end;
         let question = Some(question);
         self.observe(&Event::EndSeen { broker, life, partition, end, question });
     }
 
-    /// Reports that a broker leads a partition or the metadata (a group) in this term. Returns true if the term is new.
+    /// Reports that `broker` leads a Raft group (a partition or the metadata) in `term`. Returns true if the term is
+    /// new.
     pub fn led(&self, group: u32, term: Term, broker: BrokerId) -> bool {
         let mut state = self.state();
         state.oracle.observe(&Event::Led { group, term, broker });
@@ -384,7 +385,7 @@ mod tests {
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
             let record = witness.sends(sending);
             clock.advance_us(later_us);
-            // A record that is not acknowledged does not end the time without an ACK.
+            // A record that is not acknowledged does not end the measured period without ACKs.
             let unknown = witness.sends(sending);
             witness.answered(unknown, Outcome::Unknown);
             witness.answered(record, Outcome::Acked(PartitionId(0), Offset(offset)));

@@ -1,7 +1,7 @@
 //! `aklight cluster`: shows the members and the state of the cluster, and changes its members.
 //!
-//! All requests go to a broker over HTTP. Any broker will do, because one that cannot handle a request itself passes it
-//! to the one that can. [`view`] is the state that a broker reports, [`status`] prints it.
+//! All requests go to a broker over HTTP. Any broker will do, because a broker that cannot handle a request itself
+//! forwards it to the right broker. [`view`] is the state that a broker reports, [`status`] prints it.
 
 mod status;
 mod view;

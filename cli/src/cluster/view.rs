@@ -7,8 +7,9 @@ use serde::Deserialize;
 
 use crate::output::printable;
 
-/// A broker's copy counts as delayed if it is at least this number of log entries behind the leader. Only for a delayed
-/// copy, the command reports when it has caught up. Smaller delays last only a moment, and come and go under load.
+/// The smallest lag behind the leader, in log entries, at which a replica counts as delayed. The command reports that
+/// a replica has caught up only if the replica was delayed. Smaller lags last only a moment, and come and go under
+/// load.
 const BEHIND_NOTED: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.

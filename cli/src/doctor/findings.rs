@@ -32,7 +32,7 @@ pub struct Answers {
     pub asked_ms: u64,
     /// The newest record of each machine about the CPU and memory use of its producer.
     pub costs: Value,
-    /// The newest records in which users marked machines as gone.
+    /// The newest records in which users marked machines as removed (`aklight forget`).
     pub infos: Value,
     /// The newest record of each disk.
     pub disks: Value,

@@ -116,7 +116,7 @@ impl Alert {
     }
 }
 
-/// Formats a value with its unit, as short as the unit allows.
+/// Formats a value in a short form that depends on its unit.
 fn measured(value: f64, unit: &str) -> String {
     match unit {
         "percent" => format!("{}%", super::figures::percent(value)),
@@ -155,7 +155,7 @@ impl Deed {
         record.to_string()
     }
 
-    /// Returns the word that reports the action once it is stored.
+    /// Returns the text that confirms the action to the user after the broker has stored it.
     pub fn done(self) -> &'static str {
         match self {
             Self::Acknowledge => "acknowledged",

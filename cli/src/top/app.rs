@@ -21,8 +21,8 @@ const NOTICE_MS: u64 = 6_000;
 /// How often the state of the cluster is requested while it is shown.
 const CLUSTER_EVERY_MS: u64 = 2_000;
 
-/// How often the broker's time is requested. The difference between the broker's clock and the clock of this machine
-/// changes when one of these clocks is set, or stands still while its machine sleeps.
+/// The interval between requests for the broker's time. The requests are repeated because the difference between the
+/// broker's clock and the local clock can change: a clock may be set, or may stop while its machine sleeps.
 const TIME_EVERY_MS: u64 = 10_000;
 
 /// The number of lines by which Page Up and Page Down move, which is about one screen.
@@ -50,9 +50,9 @@ pub const PAGES: [Page; 3] = [Page::Containers, Page::Alerts, Page::Cluster];
 pub enum Link {
     /// The connection is being opened.
     Connecting,
-    /// The connection is open, to this broker.
+    /// The connection is open. Holds the address of the broker.
     Connected(String),
-    /// The connection is lost, for this reason. The time says when the next attempt is made.
+    /// The connection is lost. Holds the reason and the time of the next attempt to connect.
     Lost(String, u64),
 }
 
@@ -116,8 +116,8 @@ pub struct App {
     ahead_ms: i64,
     time_asked_ms: u64,
     cluster_asked_ms: u64,
-    /// The request to send at the next tick. The first one fetches the newest records. Later ones repeat a request that
-    /// failed.
+    /// The request to send at the next tick. At the start, this is the request for the newest records. Later it is a
+    /// request that failed and must be repeated.
     due: Option<Ask>,
 }
 
@@ -216,14 +216,16 @@ impl App {
         None
     }
 
-    /// Sets the clock to the broker's time. All other times are compared with it.
+    /// Sets the app's current time to the broker's time, and remembers its difference from the local clock. All
+    /// other times are compared with the app's current time.
     pub fn compare(&mut self, broker_ms: u64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         self.ahead_ms = self.ahead_ms.saturating_add(signed(broker_ms) - signed(self.now_ms));
         self.now_ms = broker_ms;
     }
 
-    /// Sets the time from this machine's clock.
+    /// Updates the app's current time from the local time `own_ms`, corrected by the known difference to the
+    /// broker's clock.
     pub fn set_clock(&mut self, own_ms: u64) {
         self.now_ms = own_ms.saturating_add_signed(self.ahead_ms);
     }

@@ -23,7 +23,8 @@ const RECORDS_MAX: usize = 20_000;
 /// How far back the small charts of the list go.
 const LIST_MS: u64 = 120_000;
 
-/// How far back the charts of a container go: those of single samples, and those of means per minute (rollups).
+/// The time spans of the charts of a container: `MINUTES_MS` for charts of single samples, and `DAY_MS` for charts of
+/// means per minute (rollups).
 const MINUTES_MS: u64 = 300_000;
 const DAY_MS: u64 = 86_400_000;
 

@@ -15,21 +15,21 @@ use super::series::Series;
 /// The maximum number of events that are kept of a container.
 const EVENTS_MAX: usize = 50;
 
-/// The maximum number of samples of the last minute before an event. Source: MONITORING.md.
+/// The maximum number of samples that an event record holds about the minute before the event. Source: MONITORING.md.
 const LAST_SAMPLES_MAX: usize = 60;
 
 /// How long after its newest sample a row turns grey. Most producers measure every second, but after a restart or a
 /// lost connection the next sample takes a few seconds.
 const STALE_AFTER_MS: u64 = 10_000;
 
-/// The number of measuring intervals without a sample after which a row turns grey, if they take longer than
-/// [`STALE_AFTER_MS`].
+/// The number of measuring intervals without a sample after which a row turns grey. The row never turns grey before
+/// [`STALE_AFTER_MS`] has passed.
 const INTERVALS_MISSED: u64 = 3;
 
 /// The interval of measurements if the samples do not state it.
 const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
-/// How long after its newest sample a container is hidden if no record says that it was removed.
+/// The time without samples after which a container is hidden, even if no record says that it was removed.
 const GONE_AFTER_MS: u64 = 3_600_000;
 
 /// A value that is replaced only by a value with the same or a later time.
@@ -174,8 +174,8 @@ impl Usage {
         (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
     }
 
-    /// Returns how long the next sample may take to arrive. For a source that measures every second, this is
-    /// `usual_ms`.
+    /// Returns how long the next sample may take to arrive: `usual_ms`, or `INTERVALS_MISSED` measuring intervals
+    /// if that is longer. For a source that measures every second, the result is `usual_ms`.
     pub fn patience_ms(&self, usual_ms: u64) -> u64 {
         usual_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }
@@ -207,7 +207,7 @@ fn flow(payload: &Payload, into: &str, out: &str) -> Flow {
 /// The maximum number of file systems of a host. A producer does not measure more.
 const DISKS_MAX: usize = 64;
 
-/// How long after its newest sample a file system is removed.
+/// The time without samples after which a file system is dropped from the host's list.
 const DISK_GONE_AFTER_MS: u64 = 120_000;
 
 /// A host, which is a machine on which a producer runs.
@@ -372,7 +372,7 @@ impl Event {
 pub struct Container {
     /// The resources that the container uses.
     pub usage: Usage,
-    /// The values of all other metrics, each with its limit. A limit of 0 means none.
+    /// The newest value and the limit of each metric that has no field of its own. A limit of 0 means none.
     numbers: BTreeMap<Metric, Newest<(f64, f64)>>,
     /// How many times the container engine restarted the container.
     pub restarts: Newest<u64>,

@@ -61,7 +61,7 @@ pub fn clock(behind_ms: i64) -> String {
     }
 }
 
-/// Formats a number in the unit that its samples name.
+/// Formats a number in the given unit, such as `percent` or `bytes`.
 pub fn in_unit(value: f64, unit: &str) -> String {
     match unit {
         "percent" => format!("{}%", percent(value)),

@@ -18,12 +18,13 @@ use super::container::{Container, Host};
 use super::record::{Key, Payload, Subject};
 use crate::watchers::{SILENT_MS, Watcher};
 
-/// The number of hosts that remain when the list is shortened. It is shortened when it has twice as many. The number
-/// suits a cluster that one person looks after.
+/// The number of hosts that are kept when the model drops hosts to limit its memory. Hosts are dropped when there are
+/// twice as many. The number is enough for a cluster that one person looks after.
 const HOSTS_MAX: usize = 256;
 
-/// The number of containers that remain when the list is shortened. It is shortened when it has twice as many. Running
-/// and recently seen containers are preferred. A container with its values of five minutes takes about 30 KiB.
+/// The number of containers that are kept when the model drops containers to limit its memory. Containers are dropped
+/// when there are twice as many. Running and recently seen containers are kept first. A container with five minutes of
+/// samples takes about 30 KiB.
 const CONTAINERS_MAX: usize = 2000;
 
 /// The maximum number of alerts.
@@ -53,7 +54,7 @@ pub struct Model {
     pub alerts: BTreeMap<String, Alert>,
     /// The consumers, by name, and when each last wrote a record.
     consumers: BTreeMap<String, (u64, Watcher)>,
-    /// The number of containers and hosts that were dropped because of the limits although they were still shown.
+    /// The number of visible containers and hosts that had to be dropped because there were too many.
     pub left_out: usize,
     /// How many milliseconds the clock of each producer's machine is slow. A negative number means that the clock is
     /// fast. Errors within the tolerance are not stored.
@@ -65,8 +66,8 @@ pub struct Model {
 impl Model {
     /// Adds the newest record of each topic. Records of removed containers are skipped, however many there are.
     ///
-    /// The descriptions of containers are added after all samples. A container without samples does not count as shown,
-    /// and containers that are not shown are the first to be dropped when there are too many.
+    /// The descriptions of containers are added after all samples. Otherwise a container would have no samples for a
+    /// while and would count as hidden. Hidden containers are the first to be dropped when there are too many.
     pub fn take_stored(&mut self, messages: &[Message], now_ms: u64) {
         let of_container = |message: &Message| match Subject::of(message.topic.as_str()) {
             Some(Subject::Info(key)) => Some((key, true)),

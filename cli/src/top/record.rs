@@ -107,7 +107,7 @@ impl Payload {
         self.ts_ms
     }
 
-    /// Replaces the time of the machine's clock with a corrected one.
+    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the error of the machine's clock.
     pub fn set_ts(&mut self, ts_ms: u64) {
         self.ts_ms = ts_ms;
     }

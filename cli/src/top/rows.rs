@@ -61,7 +61,7 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// Whether the container runs. One that has ended keeps its last values, which are not current.
+    /// Whether the container is running. A container that has ended keeps its last values, which are not current.
     pub fn is_running(&self) -> bool {
         self.container.is_running()
     }
@@ -188,8 +188,8 @@ impl Sort {
     }
 }
 
-/// Returns a number of a running container. If the container does not run or the number is unknown, returns -1, which
-/// is lower than any real value.
+/// Returns the measurement that `value` selects from the row's container. If the container is not running or the
+/// measurement is unknown, returns -1, which is lower than any real value.
 fn live(row: &Row<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
     if row.is_running() { value(row.container).unwrap_or(-1.0) } else { -1.0 }
 }

@@ -37,7 +37,8 @@ const PATTERNS: [&str; 6] = [
 /// The minimum time between two frames. People cannot see more frames, and a slow connection cannot carry more.
 const FRAME_MS: u64 = 100;
 
-/// How often the screen is updated if there is no event. Durations grow and containers become silent without an event.
+/// The interval between screen updates when no event arrives. Updates are needed even then, because the shown durations
+/// grow and containers without new samples must be marked as silent.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The maximum number of requests in progress. Each one has a connection. Above the limit, the user is asked to try
@@ -127,8 +128,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Requests a frame because something has changed. The frame is drawn at once, but not within `after_ms` after the
-    /// previous frame.
+    /// Schedules a redraw because something has changed. The frame is drawn as soon as possible, but at least
+    /// `after_ms` after the previous frame.
     fn want(&mut self, after_ms: u64) {
         let at = self.drawn_ms + after_ms.max(FRAME_MS);
         self.due = Some(self.due.map_or(at, |due| due.min(at)));

@@ -30,7 +30,7 @@ fn message(topic: &str, payload: &Value) -> Message {
     }
 }
 
-/// Returns a record that was measured this number of seconds ago.
+/// Returns a record that was measured `seconds_ago` seconds before `NOW_MS`.
 fn record(topic: &str, seconds_ago: u64, fields: &Value) -> Message {
     let mut payload = json!({ "ts": NOW_MS - seconds_ago * 1000, "value": 1, "unit": "x" });
     for (name, value) in fields.as_object().expect("fields") {
@@ -613,7 +613,7 @@ fn long_names_are_told_apart_at_any_width() {
         let lines = screen(&mut app, columns, 24);
         let ends = |end| lines.iter().any(|line| line.contains(end));
         assert!(ends("-1 ") && ends("-2 "), "{}", lines.join("\n"));
-        // The line of a host contains the number of its processors.
+        // Only the line of a host contains "% of 4", where 4 is the host's number of processors.
         let of_host = |end| lines.iter().any(|line| line.contains(end) && line.contains("% of 4"));
         assert!(of_host("-1 ") && of_host("-2 "), "{}", lines.join("\n"));
     }

@@ -34,7 +34,7 @@ impl Console {
         Self { stream: anstream::stdout(), width, closed: false }
     }
 
-    /// Prints a line under a name in the n-th colour.
+    /// Prints a line with `name` as its prefix. `n` selects the colour of the prefix.
     pub fn line(&mut self, n: usize, name: &str, line: &[u8]) {
         if self.closed {
             return;

@@ -18,7 +18,7 @@ use aklight_broker::config::HTTP_ABOVE;
 use aklight_store::data_dir::IDENTITY;
 use anyhow::{Context, bail};
 
-/// The distance from a broker's port for clients to its port for other brokers.
+/// The difference between a broker's port for other brokers and its port for clients.
 const PEER_ABOVE: u16 = 90;
 
 /// The number of brokers in a new cluster. Three is the smallest number with which a cluster tolerates the loss of a
@@ -28,7 +28,7 @@ const BROKERS_DEFAULT: usize = 3;
 /// The maximum number of brokers. Five tolerate the loss of two, and nobody needs more on one machine.
 const BROKERS_MAX: usize = 5;
 
-/// The highest port for clients that the first broker can have. All other ports are above it.
+/// The highest allowed client port of the first broker. It leaves room for all other ports, which have higher numbers.
 pub const PORT_MAX: u16 = u16::MAX - PEER_ABOVE - (BROKERS_MAX as u16 - 1);
 
 /// The brokers to run, and a remark for the user.
@@ -82,8 +82,8 @@ impl Layout {
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
         let count = match highest {
-            // A cluster has an odd number of brokers. If the highest number found is even, the folder of the next
-            // broker is lost. A broker whose folder is lost is started as well, and then reports what the user has to
+            // A cluster has an odd number of brokers. So if the highest broker number among the folders is even, the
+            // folder of the last broker is missing. That broker is started anyway, and it then tells the user what to
             // do.
             Some(highest) => {
                 let held = highest + usize::from(highest % 2 == 0);
@@ -189,8 +189,8 @@ fn join(items: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    /// Creates a folder that contains these brokers' folders. An empty name stands for the old
-    /// layout.
+    /// Creates a temporary folder with one broker folder for each of `names`. An empty name stands for the layout of
+    /// the first version, in which the only broker uses `data` itself.
     fn holding(names: &[&str]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("a folder");
         for name in names {

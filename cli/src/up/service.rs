@@ -22,7 +22,7 @@ use crate::child;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 
-/// How long a process must run before its failures are counted from zero again.
+/// How long a process must run before its count of failures, and with it the restart delay, is reset.
 const WELL_MS: u64 = 30_000;
 
 /// The number of bytes that are read from a pipe at once.

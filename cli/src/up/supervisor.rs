@@ -78,7 +78,7 @@ pub struct Supervisor {
     signals: SignalFd,
     console: Console,
     phase: Phase,
-    /// The time from which on another signal kills all processes.
+    /// The time after which a second signal kills all processes at once.
     impatience_from_ms: u64,
     exit: u8,
 }
@@ -148,7 +148,8 @@ impl Supervisor {
             let exit = match signal {
                 Some(Signal::SIGINT) => EXIT_INTERRUPTED,
                 Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_DONE,
-                // A child has ended. `reap` checks all of them.
+                // The signal is SIGCHLD, so a child has ended. Nothing is done here, because `reap` checks all
+                // children.
                 _ => continue,
             };
             if self.is_stopping() && now_ms < self.impatience_from_ms {
@@ -190,7 +191,7 @@ impl Supervisor {
             self.say(&format!("{name} {death} before it was ready: see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
         } else if death.code() == Some(i32::from(EXIT_USAGE)) {
-            // A restart would fail in the same way, because the settings are wrong.
+            // The settings of the process are wrong, so it would fail again after a restart.
             self.say(&format!("{name} {death}: its settings are wrong, see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
         } else {

@@ -153,8 +153,8 @@ fn told(entry: &Entry) -> String {
     )
 }
 
-/// A walk through the entries of a folder, and its current entry. Damaged entries are skipped, because they were
-/// reported when the folder was verified.
+/// A cursor over the log entries in a folder. Damaged entries are skipped, because they were reported when the folder
+/// was verified.
 struct Walk<'a> {
     folder: &'a Path,
     committed: Option<RaftIndex>,

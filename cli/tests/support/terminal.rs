@@ -167,8 +167,8 @@ impl Terminal {
         wait_until_or(part, &|| self.screen().log, || self.screen().log.contains(part));
     }
 
-    /// Returns the process of the command with this name, which a shell in the terminal has
-    /// started.
+    /// Waits until the shell in the terminal has started the command `name`, and returns its process
+    /// id.
     pub fn process(&self, name: &str) -> u32 {
         let mut found = None;
         wait_until(name, || {

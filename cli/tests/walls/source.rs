@@ -58,8 +58,8 @@ impl Source {
         found
     }
 
-    /// Returns the modules of `parent` (`crate`, or a path below it) that the file names, with
-    /// their lines.
+    /// Returns the child modules of `parent` that this file refers to, each with the line number.
+    /// `parent` is `crate` or a module path below it.
     pub fn modules_of(&self, parent: &str) -> Vec<(usize, String)> {
         let parent = format!("{parent}::");
         let inline = places(&self.code, "crate").filter_map(|at| {

@@ -111,8 +111,8 @@ impl Client {
         self.produce_with(&ExtrasBuf::default(), records).await
     }
 
-    /// Like [`Self::produce_all`], for records that all have the same extras: headers, or a key or payload that is
-    /// null.
+    /// Like [`Self::produce_all`], but gives every record the optional parts in `extras`: headers, or a key or payload
+    /// that is null.
     ///
     /// # Errors
     /// As [`Self::produce_all`].
@@ -164,7 +164,7 @@ impl Client {
         let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
         let pattern = pattern.as_str();
         let mut messages = Vec::new();
-        // The time that the broker may wait is added to the timeout for the reply.
+        // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let patience = self.config.request_timeout;
         self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
         let listed = self
@@ -284,7 +284,7 @@ impl Client {
         Ok(told)
     }
 
-    /// Deletes the positions of a persistent consumer that will not be used again.
+    /// Deletes the offsets that the broker stores for a persistent consumer that will not be used again.
     ///
     /// # Errors
     /// Returns an error if the broker refuses the request or no reply arrives.

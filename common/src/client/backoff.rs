@@ -16,15 +16,16 @@ pub struct Backoff {
 }
 
 impl Default for Backoff {
-    /// People do not notice a wait of 100 ms. The maximum of 5 s bounds how late a client notices that a broker is
-    /// back.
+    /// Returns limits of 100 ms for the first wait and 5 s for every wait. People do not notice 100 ms. The maximum
+    /// bounds how late a client notices that a broker is back.
     fn default() -> Self {
         Self { first: Duration::from_millis(100), max: Duration::from_secs(5) }
     }
 }
 
 impl Backoff {
-    /// Returns the upper limit of the wait after a failure that followed `failures` other failures in a row.
+    /// Returns the upper limit of the next wait. `failures` is the number of consecutive failures before the latest
+    /// one.
     #[must_use]
     pub fn ceiling(&self, failures: u32) -> Duration {
         let factor = 1_u32.checked_shl(failures).unwrap_or(u32::MAX);

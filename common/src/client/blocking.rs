@@ -281,7 +281,7 @@ impl ProducerLink {
         Ok(())
     }
 
-    /// Starts to connect to the first address for which that is possible.
+    /// Starts to connect to the first of `addresses`. An address that fails at once is skipped.
     fn dial(&mut self, mut addresses: VecDeque<SocketAddr>, now_ms: u64) -> Result<(), String> {
         let mut reason = "its name has no address".to_owned();
         while let Some(address) = addresses.pop_front() {

@@ -62,8 +62,8 @@ impl ClientConfig {
         }
     }
 
-    /// Returns the maximum length of a reply in bytes: a stored record of which every byte had to be escaped (as three
-    /// bytes in a header), plus the topic and the numbers before it.
+    /// Returns the maximum length of a reply in bytes. The longest reply is a record in which every byte is
+    /// escaped, with its topic and numbers. An escaped byte takes up to three bytes (in a header).
     pub(crate) fn reply_bytes_max(&self) -> usize {
         const HEAD_BYTES_MAX: usize = 512;
         self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)

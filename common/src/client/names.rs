@@ -8,8 +8,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 
-/// How long a failing address is still used before its name is resolved again. A restart of a broker usually takes less
-/// time, and a broker that has moved is still found soon enough.
+/// How long a failing address is still used before the broker's name is resolved again. A broker usually
+/// restarts within this time. A broker that has moved to another address is still found soon enough.
 const TRUSTED_MS: u64 = 30_000;
 
 /// The known addresses of brokers, by the brokers' names.

@@ -41,8 +41,8 @@ use crate::{Offset, PartitionId};
 /// would allow 8 GiB of the longest lines. A single record always fits.
 pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 
-/// The number of buffered output bytes from which no more records are added. This is enough to fill the socket's buffer
-/// with one write, and little enough that a pause takes effect soon.
+/// The size of the output buffer, in bytes, at which no more records are added to it. It is large enough to fill the
+/// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
 /// How long a broker may answer a record with `unavailable` before the client tries another broker, measured from the
@@ -101,8 +101,8 @@ pub(crate) struct Pipeline {
     /// The time until which no record is sent, after a temporary error.
     paused_until_ms: Option<u64>,
     passing_errors: u32,
-    /// The sequence of a record that this broker could not store because it had no leader, and the time of the first
-    /// such reply.
+    /// The sequence number of a record that the broker refused because it knew no leader, and the time of the first
+    /// such refusal.
     stuck: Option<(u64, u64)>,
     /// Whether the broker has answered a record on this connection.
     proved: bool,
@@ -326,7 +326,7 @@ impl Pipeline {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
-        // It is enough to watch one record, because the other records get the same error.
+        // It is enough to track how long one record is refused, because the other records get `unavailable` too.
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;
@@ -439,8 +439,8 @@ mod tests {
         pipeline
     }
 
-    /// Returns how long the pipeline sends nothing after the last of `errors` temporary errors in a
-    /// row.
+    /// Returns the length of the pause that the pipeline makes after `errors` consecutive temporary
+    /// errors.
     fn pause_ms(errors: usize) -> u64 {
         let mut pipeline = sent(1);
         let mut now_ms = 0;

@@ -125,8 +125,8 @@ impl Producer {
             if let Some(receipt) = self.try_enqueue(topic, key, payload) {
                 return receipt;
             }
-            // Only the caller that holds `gate` waits for `room`. So if this call consumes an earlier notification, no
-            // other caller misses it.
+            // Only the caller that holds the lock `gate` waits for the notification `room`. So this call cannot consume
+            // a notification that another caller needs.
             self.shared.room.notified().await;
         }
     }

@@ -74,8 +74,9 @@ impl Halving {
         Some(Offset(self.low.0 + left / 2))
     }
 
-    /// Narrows the range after a step that fetched records from the offset `looked` on. If most of these records are
-    /// older than the given time, `older` is the offset of the first one. Otherwise it is `None`.
+    /// Narrows the range after a search step. `looked` is the offset at which the step began to fetch records. If
+    /// most of the fetched records are older than the time searched for, `older` is the offset of the first fetched
+    /// record. Otherwise it is `None`.
     fn note(&mut self, looked: Offset, older: Option<Offset>) {
         match older {
             Some(older) => self.low = older.next(),
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Searches a log whose times never decrease, and of which some records match.
+        /// Searches a log in which the times never decrease and only some records match the pattern.
         #[test]
         fn the_first_record_that_is_not_older_is_found(
             steps in prop::collection::vec((0..3_u64, any::<bool>()), 0..200),

@@ -18,24 +18,24 @@ pub(crate) enum Word {
     Bad(String),
 }
 
-/// The state that was logged last, and the failures since then.
+/// The connection state that a client logged last, and the connection failures since then.
 #[derive(Debug)]
 pub(crate) struct Telling {
     brokers: usize,
     /// The broker that the client last reported as connected.
     at: Option<String>,
-    /// The latest reason of each broker that has failed since a broker last served requests. There is at most one entry
-    /// per broker.
+    /// Each broker that has failed since requests were last served, with the reason for its latest failure. There is at
+    /// most one entry per broker.
     failed: Vec<(String, String)>,
     failures: usize,
-    /// Whether a new connection was logged since a broker last served.
+    /// Whether a new connection has been logged since a broker last served requests.
     change_told: bool,
-    /// Whether it was logged that no broker serves.
+    /// Whether the current outage, in which no broker serves requests, has been logged.
     outage_told: bool,
 }
 
 impl Telling {
-    /// Returns the initial state for a list of `brokers` brokers.
+    /// Returns the initial state. `brokers` is the number of brokers in the client's list.
     pub(crate) fn new(brokers: usize) -> Self {
         Self {
             brokers,
@@ -49,8 +49,8 @@ impl Telling {
 
     /// Notes that a broker accepted this client. Returns the line to log, if any.
     pub(crate) fn connected(&mut self, broker: &str) -> Option<Word> {
-        // The previous broker may accept the connection and still be unable to serve. Its return is logged only when it
-        // serves.
+        // The previous broker may accept the connection and still be unable to serve requests. So a reconnection to
+        // that broker is logged only after it has served a request.
         if self.outage_told || self.change_told || self.at.as_deref() == Some(broker) {
             return None;
         }
@@ -174,7 +174,7 @@ mod tests {
         telling.failed("a", "no leader");
         assert_eq!(telling.connected("b"), bad("connected to b, because a failed: no leader"));
         assert_eq!((telling.failed("b", "no leader"), telling.connected("c")), (None, None));
-        // The last logged line named `b`. So a line is logged when `c` serves.
+        // The last logged line named broker `b`. So a new line is logged when broker `c` serves requests.
         assert_eq!(telling.serves("c"), bad("connected to c, because b failed: no leader"));
     }
 

@@ -10,7 +10,8 @@ use super::{
     SPELLS_TOPIC,
 };
 
-/// A record as it is stored in a body, with the value that the reader keeps for the topic's name.
+/// A record as it is stored in the body of a batch. The caller chooses the type `T` that represents the topic, such as
+/// its name or a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored<'a, T> {
     /// The time at which the broker accepted the record, in microseconds since the Unix epoch.
@@ -64,7 +65,7 @@ impl<'a, T: Copy> StoredRecords<'a, T> {
         self.rest.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
     }
 
-    /// Returns the next record. `name` turns a topic's name into the value that the reader keeps for it. If `name`
+    /// Returns the next record. `name` converts a topic's name to the caller's representation of the topic. If `name`
     /// returns `None`, the record counts as damaged.
     #[inline]
     pub fn next(

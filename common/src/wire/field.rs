@@ -20,7 +20,7 @@ pub(super) fn number(field: &[u8], what: &str) -> Result<u64, WireError> {
         })
 }
 
-/// The number of digits of the longest number.
+/// The maximum number of decimal digits of a `u64`.
 pub(super) const DIGITS: usize = 20;
 
 /// Returns the decimal digits of a number and the index of the first one. This is faster than a format string.

@@ -1,7 +1,7 @@
-//! Splits a stream of bytes into lines, and limits the memory that a too long line takes.
+//! Splits a stream of bytes into lines, and limits the memory that an overlong line takes.
 //!
 //! Bytes may arrive in pieces of any size. A line longer than the limit is reported once, as [`Line::TooLong`], when
-//! its newline arrives. Its bytes are dropped as they arrive. Invariant: the cutter never keeps more than
+//! its newline arrives. Its bytes are dropped as they arrive. Invariant: a `LineCutter` never keeps more than
 //! `line_bytes_max` + 2 bytes of an unfinished line, not counting the bytes that the caller appended last.
 //!
 //! The caller gets either one line at a time, with its own reference to the buffer, or all complete lines at once with

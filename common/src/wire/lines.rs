@@ -14,7 +14,7 @@ use crate::{Offset, PartitionId};
 const MESSAGE: &[u8] = b"MESSAGE|";
 const ACK: &[u8] = b"ACK|";
 
-/// The length of the longest number and of the pipe before it.
+/// The length of `|offset` for the largest possible offset. In `PositionText`, the offset always ends at this index.
 const OFFSET_END: usize = 1 + DIGITS;
 
 /// The maximum length of `|offset|partition` and the byte after it.
@@ -45,13 +45,14 @@ impl MessageLines {
         extras: Extras<'_>,
     ) {
         let place = self.place.at(offset);
-        // This is enough for a line without escapes. Each escape may take one more byte.
+        // The reserved space is enough for a line without escapes. Each escape may take one more byte.
         out.reserve(MESSAGE.len() + topic.len() + PLACE_BYTES + key.len() + payload.len() + 2);
         out.extend_from_slice(MESSAGE);
         out.extend_from_slice(topic);
         out.extend_from_slice(place);
         if self.shows_headers && !extras.is_none() {
-            // `place` ends with the pipe before the key, which `put_content` writes too.
+            // The text `|offset|partition|` ends with the pipe before the key. That pipe is removed, because
+            // `put_content` writes it too.
             out.pop();
             put_content(out, key, payload, extras);
             return out.push(b'\n');

@@ -26,7 +26,7 @@ pub enum Reply<'a> {
         /// The partition of the record.
         partition: PartitionId,
     },
-    /// The next records that the producer sent are stored. The number says how many records this reply acknowledges.
+    /// Acknowledges the producer's oldest N unacknowledged records as stored, where N is the value of this variant.
     Acks(u64),
     /// A record.
     Message {
@@ -262,7 +262,7 @@ fn put_positions(out: &mut Vec<u8>, positions: &[(PartitionId, Offset)]) {
     }
 }
 
-/// Appends a pipe and a number. Lines that are written by the thousand use [`super::AckLines`] and
+/// Appends a pipe and a number. Code that writes thousands of lines uses the faster [`super::AckLines`] and
 /// [`super::MessageLines`] instead.
 fn put_number(out: &mut Vec<u8>, value: u64) {
     let (digits, first) = digits(value);

@@ -23,13 +23,14 @@ pub const PARTITIONS: u32 = 2;
 /// How one connection misbehaves.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
-    /// Close the connection after this number of records was stored over it.
+    /// Close the connection after it has stored the given number of records.
     pub drop_after: Option<usize>,
     /// With `drop_after`: do not answer the last record, although it is stored.
     pub swallow_last_answer: bool,
     /// With `drop_after`: send only half of the last answer.
     pub halve_last_answer: bool,
-    /// Answer these sequences with these errors, once each.
+    /// Pairs of a sequence number and an error. The record with that number is refused once, with
+    /// that error.
     pub refuse: Vec<(u64, ErrorCode)>,
     /// Close the connection at the first ACK, and ignore that ACK.
     pub lose_ack: bool,
@@ -40,7 +41,7 @@ pub struct Plan {
     /// Act as if there were no leader: answer commands that need one with `unavailable`, but
     /// register producers.
     pub leaderless: bool,
-    /// Write at most this many bytes at a time.
+    /// The maximum number of bytes in one write to the socket.
     pub chunk: Option<usize>,
 }
 
@@ -129,7 +130,7 @@ impl FakeBroker {
         self.lock().append(kept, partition)
     }
 
-    /// Closes all connections. With `closed`, later ones are closed too.
+    /// Closes all connections. If `closed` is true, new connections are closed at once too.
     pub fn hang_up(&self, closed: bool) {
         let mut inner = self.lock();
         inner.closed = closed;

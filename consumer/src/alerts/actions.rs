@@ -2,8 +2,8 @@
 //! the topic `actions/alerts`.
 //!
 //! No more messages are sent about an acknowledged alert until it is over. No messages are sent about a muted alert
-//! until the mute ends. After that, messages are sent about the changes that still apply. Every consumer reads the
-//! acknowledgements and mutes and keeps them in its memory.
+//! until the mute ends. When the mute ends, the changes that it suppressed are reported if they still apply. Every
+//! consumer reads the acknowledgements and mutes and keeps them in its memory.
 //!
 //! This module does no I/O. An action that cannot be understood is refused with an error that says what to write.
 
@@ -21,7 +21,7 @@ pub const KEY: &[u8] = b"alerts";
 /// The name that stands for every rule.
 pub const EVERY_RULE: &str = "+";
 
-/// The maximum number of mutes at one time. No person sets more.
+/// The maximum number of mutes that are active at once. It is more than people set by hand.
 pub const MUTES_MAX: usize = 1_000;
 
 /// A mute: no messages are sent about some alerts until a given time.
@@ -141,9 +141,9 @@ impl Action {
     /// Reads an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
     /// `None` if it is older.
     ///
-    /// The record of a mute has two times by the clock of its writer: `ts`, when it was written, and `until`, when the
-    /// mute ends. That clock may be wrong. So if the record has just arrived, only the difference of the two times is
-    /// used: the mute begins at `now_ms` and lasts that long. An older mute, or one without `ts`, ends at `until`.
+    /// The record of a mute has two times: `ts`, when it was written, and `until`, when the mute ends. Both come
+    /// from the writer's clock, which may be wrong. So if the record has just arrived, the mute begins at `now_ms`
+    /// and lasts for `until` minus `ts`. An older mute, or a mute without `ts`, ends at `until`.
     ///
     /// # Errors
     /// [`ActionError`].

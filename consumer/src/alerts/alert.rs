@@ -32,7 +32,7 @@ pub enum Sense {
     Mean,
 }
 
-/// A change that people may be told of: a rule begins to fire for a topic, still fires, or no longer fires.
+/// A change that may cause a notification: a rule begins to fire for a topic, still fires, or no longer fires.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
     /// The kind of the change.
@@ -69,8 +69,8 @@ pub struct Alert {
     /// Further facts about the container: how it ended, and its samples of the last minute.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
-    /// The complete text of the alert, if it is not made from the other fields. This is so for test messages, and for
-    /// alerts that were read from the record of another consumer.
+    /// The complete text of the alert, if the text is not built from the other fields. It is set for test messages,
+    /// and for alerts that were read from the record of another consumer.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub said: String,
 }
@@ -111,7 +111,7 @@ impl Alert {
         Self { rule, topic, severity, at_ms, since_ms: None, said, ..Self::example() }
     }
 
-    /// Whether this is a test message. Test messages have a topic that no rule judges.
+    /// Whether this is a test message. Test messages have a topic to which no rule applies.
     #[must_use]
     pub fn is_test(&self) -> bool {
         self.topic == actions::TOPIC
@@ -123,8 +123,8 @@ impl Alert {
         (&self.rule, &self.topic) == (&other.rule, &other.topic)
     }
 
-    /// Combines this change with a later change of the same alert. People must not have been told of either change yet.
-    /// Returns the change of which they must be told, or `None` if the later change cancels this one.
+    /// Combines this change with a later change of the same alert. No notification may have been sent for either
+    /// change. Returns the change to notify people of, or `None` if the later change cancels this one.
     #[must_use]
     pub fn followed_by(&self, later: &Self) -> Option<Self> {
         match (self.kind, later.kind) {
@@ -152,9 +152,9 @@ impl Alert {
         }
     }
 
-    /// Returns the record of this change: a flat JSON object, like every payload under AKLight's topics. `state` is the
-    /// state of the topic under the rule. `messages` are the unique names (references) of the messages about the alert
-    /// that are still to be sent.
+    /// Returns the payload of the record for this change. It is a flat JSON object, like every payload under
+    /// AKLight's topics. `state` is the state that the rule keeps for the topic. `messages` are the unique
+    /// references of the alert's notifications that have not been sent yet.
     #[must_use]
     pub fn record_payload(
         &self,
@@ -268,7 +268,8 @@ impl Reading {
     }
 }
 
-/// Returns the text of a limit. The text contains a unit if messages show values in another unit than the samples have.
+/// Returns the text of a limit. The text includes a unit if messages convert the values to another unit, such as bytes
+/// to MB.
 fn beyond(threshold: &Threshold, unit: &str) -> String {
     match unit {
         "bytes" | "bytes/s" | "us" => {
@@ -285,12 +286,12 @@ pub struct People {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
-    /// The fallback channels that told people of the alert, but not yet of its end.
+    /// The fallback channels that have sent a notification of the alert, but not yet of its end.
     pub told_by: Vec<Channel>,
 }
 
-/// Describes what happened, without the words that begin an alert's line and without the name of the rule: `web on nas:
-/// memory use is 93.1 %, limit > 80, for 5s`. Adds what is known about the container.
+/// Describes what happened, as in `web on nas: memory use is 93.1 %, limit > 80, for 5s`, followed by what is known
+/// about the container. The text leaves out the prefix of an alert's line and the name of the rule.
 #[must_use]
 pub fn what(alert: &Alert) -> String {
     if !alert.said.is_empty() {

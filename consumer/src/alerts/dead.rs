@@ -35,8 +35,8 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// Returns one dead letter for each of `recipients` if the message is an e-mail to all of them, as earlier versions
-    /// wrote it. Otherwise returns the letter itself.
+    /// Splits an e-mail to all `recipients` into one dead letter for each recipient. Earlier versions wrote such
+    /// combined e-mails. Any other dead letter is returned unchanged.
     #[must_use]
     pub fn spread(self, recipients: &[Destination]) -> Vec<Self> {
         let notices = self.notice.clone().spread(recipients).into_iter();
@@ -191,8 +191,8 @@ mod tests {
         let mode = std::fs::metadata(dead.path()).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(dead.take().expect("taken"), [letter("one"), letter("two")]);
-        // The consumer continues to append letters. If a retry is killed, the next one starts with
-        // the letters that the first had taken.
+        // The consumer continues to append dead letters during a retry. If the retry is killed, the
+        // next retry starts with the letters that the killed retry had taken.
         dead.append(&letter("three")).expect("appended");
         assert_eq!(dead.take().expect("taken again"), [letter("one"), letter("two")]);
         dead.forget_taken().expect("forgotten");

@@ -284,7 +284,7 @@ pub(super) mod tests {
         assert_eq!(decode(&encode(&memory)), Ok(memory));
     }
 
-    /// The file was written by the previous version.
+    /// The fixture is a state file that an earlier build wrote in version 1 of the format.
     #[test]
     fn a_file_of_version_1_is_read() {
         let memory = decode(include_bytes!("../../tests/fixtures/version1.offsets")).expect("read");

@@ -27,14 +27,14 @@ pub const NOTICES_MAX: usize = 256;
 /// The maximum number of alerts in one message. Even with the longest topics, a telephone can show the text.
 pub const GROUP_MAX: usize = 50;
 
-/// The maximum number of records about alerts (announcements) that wait for a broker. When this number is reached, the
-/// consumer judges no samples until half of the records are stored. This many records take some megabytes of the state
-/// file.
+/// The maximum number of records about alerts (announcements) that wait for a broker. When this limit is reached,
+/// the consumer judges no samples until half of the records are stored. At the limit, the records take a few
+/// megabytes of the state file.
 ///
 /// The consumer compares the number of waiting records with this limit before each sample and before each check for
-/// missing samples. So the last sample or check may exceed the limit, by at most one change of each topic under each
-/// rule. After a crash, the waiting records are sent again. The broker recognizes a repeated record only if it still
-/// remembers the sequence number. It remembers twice as many sequence numbers as this limit, which leaves enough room.
+/// missing samples. So the last sample or check may exceed the limit, by at most one change of each topic under
+/// each rule. After a crash, the waiting records are sent again. The broker recognizes a repeated record only if it
+/// still remembers the sequence number. It remembers twice as many sequence numbers as this limit, which is enough.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
@@ -120,8 +120,8 @@ pub struct Notice {
     /// The earliest time at which the message is sent, in Unix milliseconds. Until then more alerts may be added.
     #[serde(default)]
     pub due_ms: u64,
-    /// Whether the message was not handed to a delivery service yet, so that its content may still change. Missing in
-    /// files of earlier versions, whose messages may all have been sent.
+    /// Whether the message has not been handed to a delivery service yet, so that its content may still change. State
+    /// files of earlier versions lack this field, and any message in such a file may already have been sent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsent: bool,
     /// The channels to try, in this order, if the message cannot be delivered.
@@ -160,8 +160,8 @@ impl Notice {
         }
     }
 
-    /// Returns the text that identifies this message of `consumer`. It is used to find the message at Twilio again, and
-    /// receivers recognize repeats by it.
+    /// Returns the unique name (reference) of this message. `consumer` is the id of the consumer that sends it. The
+    /// reference is used to look the message up at Twilio, and lets receivers recognize a repeated message.
     #[must_use]
     pub fn reference(&self, consumer: &str) -> String {
         match self.reference.as_str() {
@@ -170,8 +170,8 @@ impl Notice {
         }
     }
 
-    /// Returns one message for each of `recipients` if this is an e-mail to all of them, as earlier versions wrote it.
-    /// Otherwise returns the message itself.
+    /// Splits an e-mail that is addressed to all recipients together into one message for each of `recipients`. Only
+    /// earlier versions created such e-mails. Any other message is returned unchanged.
     #[must_use]
     pub fn spread(self, recipients: &[Destination]) -> Vec<Self> {
         let for_all = matches!(&self.destination, Destination::Email { to } if to.is_empty());
@@ -202,8 +202,8 @@ impl Notice {
         })
     }
 
-    /// Returns this message of `consumer` with other alerts and the same unique name (reference); `None` if `alerts` is
-    /// empty.
+    /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts` is empty.
+    /// The copy keeps the unique name (reference) that the message has when `consumer` sends it.
     #[must_use]
     pub fn telling(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
@@ -215,8 +215,8 @@ impl Notice {
 /// A record of an alert's change, kept until the broker has stored it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
-    /// The sequence number with which the record is sent. The broker stores only one record with it, even if the record
-    /// is sent again.
+    /// The sequence number with which the record is sent. The broker stores only one record for each sequence number,
+    /// even if the record is sent again.
     pub sequence: u64,
     /// The topic of the record.
     pub topic: String,
@@ -251,7 +251,7 @@ pub struct StandIn {
 }
 
 impl StandIn {
-    /// Whether this is a stand-in for the given alert.
+    /// Whether this entry belongs to `alert`, which means that both have the same rule and topic.
     #[must_use]
     pub fn is_of(&self, alert: &Alert) -> bool {
         (&self.rule, &self.topic) == (&alert.rule, &alert.topic)
@@ -275,7 +275,7 @@ pub struct Memory {
     pub next: BTreeMap<PartitionId, Offset>,
     /// The last offset that was processed, for each topic and partition.
     pub processed: BTreeMap<(Topic, PartitionId), Offset>,
-    /// The labels of containers that define rules.
+    /// The container labels that define alert rules.
     pub labels: Vec<Labels>,
     /// The last known name of each container.
     pub names: Vec<Named>,
@@ -328,7 +328,7 @@ impl Memory {
         self.next.get(&partition).is_some_and(|next| offset < *next)
     }
 
-    /// Stores that a record was processed.
+    /// Marks a record as processed.
     pub fn process(&mut self, topic: &Topic, partition: PartitionId, offset: Offset) {
         debug_assert!(!self.has_processed(partition, offset), "p{partition}@{offset} twice");
         self.next.insert(partition, offset.next());
@@ -338,8 +338,8 @@ impl Memory {
         }
     }
 
-    /// Removes a tenth of the entries of `processed`: the topics whose last processed offsets are furthest behind the
-    /// next offset to be processed in their partition.
+    /// Removes a tenth of the entries of `processed`. The entries whose offsets lie furthest behind the current read
+    /// position of their partition are removed.
     fn forget_stale(&mut self) {
         let behind = |partition: &PartitionId, offset: &Offset| {
             self.next.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
@@ -377,7 +377,7 @@ impl Memory {
         self.processed.retain(|(_, of), _| *of != partition);
     }
 
-    /// Adds a message to people under a new id, and returns the id.
+    /// Adds a message to the list of undelivered messages. Gives the message a new id, and returns that id.
     pub fn notify(&mut self, notice: Notice) -> u64 {
         let id = self.next_notice;
         self.next_notice += 1;
@@ -400,7 +400,8 @@ impl Memory {
         id
     }
 
-    /// Replaces mails to all recipients, which files of earlier versions hold, by one mail for each recipient.
+    /// Replaces each e-mail that is addressed to all recipients together with one e-mail for each recipient. Only
+    /// state files of earlier versions contain such e-mails.
     pub fn spread_mails(&mut self, recipients: &[Destination]) {
         for notice in std::mem::take(&mut self.notices) {
             let mut spread = notice.spread(recipients).into_iter();
@@ -411,7 +412,7 @@ impl Memory {
         }
     }
 
-    /// Removes a message to people and returns it.
+    /// Removes a message from the list of undelivered messages, and returns it.
     pub fn strike(&mut self, id: u64) -> Option<Notice> {
         let at = self.notices.iter().position(|notice| notice.id == id)?;
         Some(self.notices.remove(at))

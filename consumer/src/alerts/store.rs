@@ -147,7 +147,7 @@ impl Store {
     }
 }
 
-/// Locks the state of a consumer, because two consumers of one name would overwrite each other's state file.
+/// Locks the state of a consumer, because two consumers with the same id would overwrite each other's state file.
 fn lock(folder: &Path, consumer: &str) -> Result<File, StoreError> {
     let path = folder.join(format!("{consumer}.lock"));
     let unwritable = |source| StoreError::Write { path: path.clone(), source };

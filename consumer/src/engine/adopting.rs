@@ -28,11 +28,11 @@ use crate::sample::Sample;
 pub struct Left {
     /// The newest description of each container: the last record of each topic below `info/docker/`.
     pub infos: Vec<Message>,
-    /// The newest record of each topic whose missing samples cause an alert.
+    /// The newest record of each topic that is watched by a rule about missing samples.
     pub heard: Vec<Message>,
     /// The newest record of each alert, from the topics below `alerts/`.
     pub alerts: Vec<Message>,
-    /// The actions of people, the oldest first.
+    /// The records of users' actions, such as mutes and acknowledgements, the oldest first.
     pub actions: Vec<Message>,
     /// The records about the delivery of the earlier consumer's messages.
     pub deliveries: Vec<Message>,
@@ -115,9 +115,9 @@ impl Engine {
         awaiting.map(|rule| rule.pattern.clone()).collect()
     }
 
-    /// Continues where another consumer of this name stopped. Messages that the other consumer still had to send are
-    /// sent (`engine::untold`). This consumer may also have unsent messages from the time when it last worked. They are
-    /// sent only if the other consumer did not send them (`engine::outdated`).
+    /// Continues where another consumer with the same id stopped. Messages that the other consumer still had to send
+    /// are sent (`engine::untold`). This consumer may also have unsent messages from the time when it was last active.
+    /// They are sent only if the other consumer did not send them (`engine::outdated`).
     pub fn adopt(&mut self, left: &Left, now_ms: u64) {
         self.parts.book.forget_states();
         let messages = Messages::read(&self.parts.memory.consumer, &left.deliveries);

@@ -24,7 +24,7 @@ const TICKS_MAX: u32 = 240;
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     ends: BTreeMap<PartitionId, Offset>,
-    /// Whether the ends of the logs are not known yet.
+    /// Whether the consumer still waits for a broker to report the end offsets of the partitions.
     awaited: bool,
     read: bool,
     ticks: u32,
@@ -70,8 +70,8 @@ impl Engine {
         self.backlog = Backlog::new(ends);
     }
 
-    /// Is called before the consumer reads the records that were stored while it did not run (the backlog). Messages to
-    /// people wait until these are read, because they may change the content of the messages.
+    /// Is called before the consumer reads the backlog: the records that were stored while it was not running.
+    /// Notifications wait until the backlog is read, because its records may change their content.
     pub fn await_backlog(&mut self) {
         self.backlog = Backlog { awaited: true, read: true, ..Backlog::default() };
     }
@@ -137,7 +137,7 @@ mod tests {
         assert!(backlog.take(ZERO, Offset(3)) && backlog.take(ZERO, Offset(4)));
         assert!(!backlog.take(ZERO, Offset(5)) && !backlog.is_over());
         backlog.tick();
-        // Between these two offsets, the log holds records that this consumer does not receive.
+        // Between offsets 6 and 12, the log holds records that this consumer does not receive.
         assert!(backlog.take(ONE, Offset(6)) && !backlog.take(ONE, Offset(12)));
         assert!(backlog.is_over());
     }

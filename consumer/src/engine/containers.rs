@@ -15,8 +15,8 @@ use crate::rules::{About, Container, labels};
 use crate::sample::Sample;
 
 impl Engine {
-    /// Handles the info record of a container. The record holds the labels of the container, which may be rules, or
-    /// says that the container is gone.
+    /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
+    /// which may define rules, or says that the container was removed or renamed.
     pub(super) fn on_info(&mut self, container: Container, info: &Sample, now_ms: u64) {
         match self.names.hear(&container, info) {
             Told::Removed => {

@@ -30,8 +30,8 @@ const SAMPLES_MAX: usize = 60;
 const OUTPUT_LINES_MAX: usize = 3;
 const OUTPUT_CHARS_MAX: usize = 240;
 
-/// The percentage that a container's CPU or memory use must reach to be drawn in an alert. Lower values do not help to
-/// explain the alert.
+/// The percentage that a container's CPU or memory use must reach before an alert shows a small graph of that use.
+/// Lower values do not help to explain the alert.
 const DRAWN_FROM: f64 = 10.0;
 
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
@@ -136,7 +136,7 @@ impl Context {
         }
     }
 
-    /// Removes the facts about containers that are gone.
+    /// Removes the facts about the containers for which `is_gone` returns true.
     pub fn forget(&mut self, is_gone: impl Fn(&Container) -> bool) {
         self.containers.retain(|container, _| !is_gone(container));
     }
@@ -196,7 +196,8 @@ impl Context {
             // Values that stay near zero do not help to explain the alert.
             series.iter().find(|value| **value >= DRAWN_FROM)?;
             let last = series.last()?;
-            // The values are percentages of the limit, or of one CPU, which may exceed 100.
+            // The values are percentages of the container's limit, or of one CPU. A percentage of one CPU may exceed
+            // 100.
             Some(format!("{name} {} {last:.1} %", sparkline(series, 100.0)))
         };
         let minute: Vec<_> =

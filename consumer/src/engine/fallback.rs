@@ -15,10 +15,10 @@ use crate::rules::machine::TopicState;
 use crate::rules::{Channel, Kind, Rule};
 
 impl Engine {
-    /// Reports the alerts of an undelivered message by the first remaining fallback channel that is set up and that the
-    /// rule does not notify anyway. If there is no such channel, prints the alerts on the console, unless the rule
-    /// notifies the console anyway. This happens only once for all messages with the same alerts and the same fallback
-    /// channels. Returns the unique names (references) of the messages that are sent instead.
+    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first remaining channel that
+    /// is set up and is not one of the rule's regular channels. If there is none, prints the alerts on the console,
+    /// unless the console is a regular channel of the rule. Messages with the same alerts and the same fallback
+    /// channels cause only one such report together. Returns the unique names (references) of the new messages.
     pub(super) fn fall_back(&mut self, notice: &Notice, now_ms: u64) -> BTreeSet<String> {
         let mut instead = BTreeSet::new();
         if notice.fell_back {
@@ -110,8 +110,8 @@ impl Engine {
         true
     }
 
-    /// Records the firing alerts of an undelivered message again, so that their records name the channels that report
-    /// them instead.
+    /// Stores a new record at the broker for each firing alert of an undelivered message. The new record names the
+    /// fallback channels that report the alert.
     fn restate_all(&mut self, notice: &Notice, now_ms: u64) {
         for alert in notice.alerts() {
             // Every topic is also a pattern, which matches only that topic.
@@ -121,7 +121,7 @@ impl Engine {
         }
     }
 
-    /// Reports the end of an alert by the fallback channels that reported that it fires.
+    /// Reports the end of an alert through each fallback channel that reported the beginning of the alert.
     pub(super) fn notify_stand_ins(
         &mut self,
         rule: &Rule,
@@ -146,7 +146,8 @@ impl Engine {
         }
     }
 
-    /// Forgets the fallback channels that have reported the previous end of an alert, because the alert fires again.
+    /// Is called when an alert fires again. Forgets the fallback channels that have already reported the previous end
+    /// of the alert.
     pub(super) fn forget_stand_ins(&mut self, alert: &Alert) {
         self.parts.memory.stand_ins.retain(|it| !it.is_of(alert) || !it.ended);
     }

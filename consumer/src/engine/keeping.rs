@@ -79,8 +79,8 @@ impl Engine {
         self.recorded()
     }
 
-    /// Returns the processed records that may be acknowledged, once the broker has stored all records about the alerts
-    /// that they caused.
+    /// Returns the processed records that may now be acknowledged. A record may be acknowledged once the broker has
+    /// stored the alert records that resulted from it.
     pub fn recorded(&mut self) -> Vec<Processed> {
         let first = self.parts.memory.announcements.front().map(|first| first.sequence);
         let is_recorded = |(before, _): &mut (u64, Newest)| first.is_none_or(|at| at >= *before);
@@ -89,7 +89,7 @@ impl Engine {
         recorded.map(|(p, (topic, offset))| (topic, offset, p)).collect()
     }
 
-    /// Writes the state file if there are unwritten changes of at least this urgency.
+    /// Writes the state file if there are unwritten changes whose urgency is `least` or higher.
     pub(super) fn commit_if(&mut self, least: Unwritten, now_ms: u64) {
         if self.unwritten < least {
             return;

@@ -44,15 +44,16 @@ use backlog::Backlog;
 use context::Context;
 use keeping::{Complaint, Unwritten};
 
-/// The value of `state` in the record of a consumer that people marked as forgotten.
+/// The value of the field `state` in a record under `consumers/{id}` which says that a user has removed that
+/// consumer from monitoring.
 pub(crate) const FORGOTTEN: &str = "forgotten";
 
 /// The maximum number of topics whose broken payloads are counted. Each topic is reported once. The limit keeps made-up
 /// topics from filling the memory.
 const BROKEN_TOPICS_MAX: usize = 10_000;
 
-/// If the clock differs from the expected time by at least this number of milliseconds, it counts as set by somebody.
-/// Drift and its correction stay below one second between two checks, and hardly any duration in a rule is that short.
+/// The smallest jump of the system clock, in milliseconds, that counts as somebody setting the clock. Drift and its
+/// correction stay below one second between two checks, and hardly any duration in a rule is that short.
 pub const CLOCK_SET_MS_MIN: u64 = 1_000;
 
 /// The state, the settings and the outputs of the rule engine.
@@ -105,16 +106,17 @@ pub struct Engine {
     other_rules: bool,
     context: Context,
     names: Names,
-    /// The machines that people marked as forgotten and that have sent no samples since.
+    /// The machines that users have removed from monitoring and that have sent no samples since.
     forgotten: HashSet<String>,
     backlog: Backlog,
     units: HashMap<Topic, String>,
     broken: HashMap<Topic, u64>,
-    /// The newest processed records that arrived after those in `unrecorded`, and that are acknowledged after them.
+    /// The newest processed record of each partition, among the records that arrived after those in `unrecorded`. The
+    /// records in `unrecorded` are acknowledged first.
     unacknowledged: Newest,
-    /// The newest processed records that are in the state file, and a sequence number of the records about alerts. The
-    /// processed records are acknowledged once the broker has stored all records about alerts before that sequence
-    /// number. Only then may a consumer that takes over continue after the processed records.
+    /// Processed records that are saved in the state file but cannot be acknowledged yet (the newest of each
+    /// partition), with a sequence number. They are acknowledged once the broker has stored all alert records below
+    /// that sequence number. Only then may a consumer that takes over continue after the processed records.
     unrecorded: Option<(u64, Newest)>,
     /// The ids of the messages that were handed to the task that sends them and are not finished.
     handed: HashSet<u64>,
@@ -123,7 +125,7 @@ pub struct Engine {
     /// The sequence number of the last record about an alert that was handed to the task that stores these records at
     /// the broker.
     announced: u64,
-    /// Whether nobody may be notified yet, because another consumer of this name may be active.
+    /// Whether notifications are held back, because another consumer with the same id may be active.
     waits: bool,
     /// The time since when the consumer has been able to receive samples; `None` while no broker is connected. If a
     /// topic was silent before that time, this causes no alert.
@@ -210,8 +212,8 @@ impl Engine {
             _ if topic.as_str() == actions::TOPIC => self.act(payload, waited, now_ms),
             // The sample is ignored, because it was measured under a name that its container no longer has.
             (Ok(_), Some(About::Sample(container, _))) if self.names.is_left(&container) => {}
-            // The sample is ignored. It may be older than the record which says that its machine is gone, because that
-            // record is in another partition.
+            // A delayed sample is ignored if a user has removed its machine from monitoring. The sample may be older
+            // than the record of that removal, which is in another partition.
             (Ok(sample), Some(About::Sample(container, _)))
                 if sample.waited && self.forgotten.contains(&container.producer) => {}
             (Ok(sample), Some(About::Info(container))) => {
@@ -386,8 +388,8 @@ impl Engine {
             }
         }
         // If one part of a machine (such as a container) sends no more samples while other parts still do, that part
-        // has stopped. Only live samples show this. While stored records are read, those of one topic may be much newer
-        // than those of another.
+        // has stopped. Only samples that arrive without delay can show this. While the consumer catches up on stored
+        // records, one topic may be far ahead of another.
         if !sample.waited {
             let verdicts = self.parts.book.end_stopped(topic, now_ms);
             self.follow_all(&verdicts, now_ms);

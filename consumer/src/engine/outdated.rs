@@ -54,7 +54,8 @@ fn subject(topic: &str, payload: &str) -> Option<String> {
     record["reference"].as_str().map(str::to_owned)
 }
 
-/// Returns the new payload of a waiting record whose alert or message is not in the log.
+/// Returns a new payload for a record that still waits to be stored at the broker. Is used if the broker's log
+/// contains nothing about the alert or message that the record describes.
 fn untold(announcement: &Announcement) -> String {
     let Ok(mut record) = serde_json::from_str::<Value>(&announcement.payload) else {
         return announcement.payload.clone();

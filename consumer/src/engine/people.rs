@@ -36,7 +36,8 @@ impl Engine {
                 self.acknowledge(&rule, &pattern, &by);
                 Some((rule, pattern))
             }
-            // The user who asked for the test no longer waits for it.
+            // A request to test the channels is ignored if it was stored while no consumer was running, because the
+            // user is no longer waiting for the test message.
             Action::Test { .. } if waited => None,
             Action::Test { by } => {
                 self.test_channels(&by, now_ms);
@@ -187,8 +188,8 @@ impl Engine {
         quiet.and_then(|quiet| quiet.until_ms(severity, now_ms)).max(people.muted_until_ms)
     }
 
-    /// Shortens the wait of messages that need not wait so long any more, because a mute was removed, the rules have
-    /// other quiet hours, or the clock was set back.
+    /// Gives waiting messages an earlier due time if they no longer have to wait as long. This happens when a mute
+    /// is removed, the quiet hours are changed, or the clock is set back.
     pub(super) fn bring_forward(&mut self, now_ms: u64) {
         let group_wait_ms = self.parts.group_wait_ms;
         let waits = |notice: &&Notice| notice.due_ms > now_ms + group_wait_ms;

@@ -23,8 +23,8 @@ impl Engine {
         self.use_rules();
     }
 
-    /// Returns whether people changed rules since the last call. The changed rules may name topics that are not
-    /// followed yet.
+    /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
+    /// the consumer has not subscribed yet.
     pub fn has_other_rules(&mut self) -> bool {
         std::mem::take(&mut self.other_rules)
     }

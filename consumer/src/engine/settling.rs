@@ -112,8 +112,8 @@ impl Engine {
         !is_seen_to && self.withheld_until_ms(&people, alert.severity, now_ms).is_none()
     }
 
-    /// Queues a message about a change until the mute or the quiet hours end, because no later sample will report the
-    /// change again.
+    /// Queues a message about a change of an alert, to be sent when the mute or the quiet hours end. This is needed if
+    /// no later sample will report the change again.
     fn tell_later(&mut self, notice: &Notice, alert: &Alert, now_ms: u64) {
         let people = self.people(&alert.rule, &alert.topic, now_ms);
         let until_ms = self.withheld_until_ms(&people, alert.severity, now_ms);

@@ -77,8 +77,8 @@ impl Engine {
         if is_unheard {
             self.withdraw(&alert, now_ms);
         }
-        // If people are notified of a change only later, the change is recorded again, so that a consumer that takes
-        // over knows that they were notified.
+        // If people are notified of a change only after a delay, the change is stored at the broker a second time. A
+        // consumer that takes over then knows that people were notified.
         if (change.audience != Audience::Telephone || loud) && alert.kind != Kind::Reminder {
             self.announce(&alert, now_ms);
         }
@@ -248,8 +248,8 @@ impl Engine {
         self.commit_if(Unwritten::Soon, now_ms);
     }
 
-    /// Marks the messages that are sent next. The marks are written to the state file before these messages are sent,
-    /// so that the next run knows which messages were certainly not sent.
+    /// Clears the flag `unsent` of the messages that are about to be sent. The flags are written to the state file
+    /// before these messages are sent, so that the next run knows which messages were certainly not sent.
     pub(super) fn release(&mut self, now_ms: u64) {
         if self.waits || !self.backlog.is_over() {
             return;
@@ -271,8 +271,8 @@ impl Engine {
         outlets.find(|outlet| outlet.destinations.contains(destination)).or(first)
     }
 
-    /// Hands the messages that `release` marked, and the records for the broker, to the tasks that send them, unless
-    /// this was done before. Prints the alerts for the console.
+    /// Passes the due messages (see `release`) and the alert records for the broker to the tasks that send them. Each
+    /// is passed only once. Messages for the console are printed directly.
     pub(super) fn tell(&mut self, now_ms: u64) {
         if self.waits {
             return;
@@ -293,7 +293,7 @@ impl Engine {
             }
             let channel = notice.destination.channel();
             match self.outlet(&notice.destination) {
-                // The queue refuses an order only if the sending task has stopped, which happens when the consumer
+                // The queue refuses a message only if the sending task has stopped, which happens when the consumer
                 // stops.
                 Some(outlet) => {
                     if outlet.orders.try_send(Order { notice, maybe_sent }).is_ok() {
@@ -320,8 +320,8 @@ impl Engine {
         }
     }
 
-    /// Reports on the console that a message is delayed, and sends its alerts by the next channel, while its own
-    /// channel keeps trying.
+    /// Reports on the console that a message is delayed, and sends its alerts through the next fallback channel. The
+    /// original channel keeps trying to deliver the message.
     pub(super) fn hold_up(&mut self, id: u64, reason: &str, now_ms: u64) {
         let known = self.parts.memory.notices.iter().find(|notice| notice.id == id);
         let Some(notice) = known.cloned() else { return };

@@ -99,8 +99,8 @@ impl Messages {
 }
 
 impl Engine {
-    /// Adds to this consumer's state the messages of the other consumer that are still to be sent. Returns their
-    /// number.
+    /// Copies the messages that the previously active consumer had not sent yet into this consumer's state. Returns the
+    /// number of these messages.
     pub(super) fn take_over(
         &mut self,
         messages: &Messages,

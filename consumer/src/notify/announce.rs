@@ -50,8 +50,8 @@ pub async fn announce(
                 topics.remove(&topic);
                 match answer {
                     Ok(_) => {}
-                    // The sequence number is far below one that the broker has, so the record was stored before a
-                    // crash.
+                    // The broker has already seen a much higher sequence number from this producer. So this record was
+                    // stored earlier, before the consumer crashed.
                     Err(error) if error.code == ErrorCode::BadSequence => {
                         debug!(%topic, sequence, "recorded by an earlier run");
                     }

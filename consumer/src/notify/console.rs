@@ -28,7 +28,7 @@ pub enum Output {
     Json,
 }
 
-/// The maximum number of characters that are shown of a text from outside.
+/// The maximum number of characters that are shown of an untrusted text, such as a field of a payload.
 const SHOWN_CHARS_MAX: usize = 80;
 
 const DIM: Style = Style::new().dimmed();
@@ -143,7 +143,7 @@ fn happened(event: &Sample) -> String {
     said
 }
 
-/// Makes a text from outside safe to print as a part of a line, and shortens it.
+/// Makes an untrusted text safe to print as a part of a line, and shortens it.
 fn harmless(text: &str) -> String {
     shorten(&one_line(text), SHOWN_CHARS_MAX, |_| 1).into_owned()
 }

@@ -79,7 +79,7 @@ pub fn equality(field: &str, same: bool, expected: &str) -> String {
     }
 }
 
-/// Describes a container that failed, if no details are known.
+/// The word that describes a failed container if no details are known.
 pub const FAILED: &str = "failed";
 
 /// Describes the condition of a container or machine as part of a sentence: `failed`, `is unhealthy`, and `runs again`

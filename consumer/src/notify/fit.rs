@@ -8,8 +8,8 @@ use aklight_common::text::shorten;
 /// How a service counts the length of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Count {
-    /// The service counts characters. An emoji counts as two, as in UTF-16. Some services count that way, and for the
-    /// others the text is a little shorter than it could be.
+    /// The service counts characters. An emoji counts as two, as in UTF-16, because some services count that way. For
+    /// services that count an emoji as one, the text ends up a little shorter than their limit.
     Characters,
     /// The service counts bytes of UTF-8.
     Bytes,

@@ -24,7 +24,7 @@ pub enum Failure {
         reason: String,
         /// How long the delivery service asks to wait.
         after: Option<Duration>,
-        /// Whether the delivery service has a problem, and does not only ask to wait.
+        /// Whether the delivery service is failing. False if the service only asks the sender to try again later.
         outage: bool,
     },
     /// It is unknown whether the delivery service accepted the message.
@@ -33,7 +33,7 @@ pub enum Failure {
         /// Why it is unknown whether the message was accepted.
         reason: String,
     },
-    /// The recipient has not written for 24 hours, so only a template can be sent.
+    /// WhatsApp allows only a template message, because the recipient has sent no message in the last 24 hours.
     #[error("{reason}")]
     OutsideWindow {
         /// The reason, in Twilio's words.

@@ -36,8 +36,8 @@ pub const fn mark(kind: Kind) -> Option<&'static str> {
 /// <https://www.twilio.com/docs/api/errors/21658>.
 const WHATSAPP_CHARS_MAX: usize = 1_600;
 
-/// Returns the address at which the web page shows the subject of a message: the container of its only alert, or all
-/// alerts.
+/// Returns the link to the web page for a message. If the message has a single alert about a container, the link
+/// leads to that container. Otherwise it leads to the list of all alerts.
 #[must_use]
 pub fn link(notice: &Notice, page: &str) -> String {
     let page = page.trim_end_matches('/');
@@ -93,8 +93,8 @@ pub fn variables(notice: &Notice, reference: &str) -> String {
 /// fewer.
 const TITLE_CHARS_MAX: usize = 200;
 
-/// Returns a message in one line, for subjects: `FIRING (critical): web on nas stopped with exit code 7`. Alerts that
-/// are over are counted separately if others still fire.
+/// Summarizes a message in one line, for example as the subject of an e-mail: `FIRING (critical): web on nas stopped
+/// with exit code 7`. Alerts that are over are counted separately if others still fire.
 #[must_use]
 pub fn title(notice: &Notice) -> String {
     if notice.alert.is_test() {
@@ -315,7 +315,7 @@ pub(crate) mod tests {
         assert!(text.lines().last().is_some_and(|last| last.starts_with("RESOLVED")), "{text}");
     }
 
-    /// One alert fires while a worse one ends.
+    /// One alert fires while a more severe alert ends. The title must describe the alert that fires.
     #[test]
     fn a_title_speaks_of_what_fires() {
         let over = alert(Kind::Resolved);

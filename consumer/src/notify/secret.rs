@@ -1,4 +1,4 @@
-//! Texts that are never shown: tokens, and addresses that hold one.
+//! Secret strings that must never be shown: tokens, and URLs that contain a token.
 
 use std::fmt;
 use std::io;
@@ -37,8 +37,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Returns a setting, if the user has given it a value. An empty value counts as absent, because Docker Compose files
-/// pass on variables that are not set.
+/// Returns a setting, if the user has given it a value. An empty value counts as absent, because Docker Compose
+/// passes variables that are not set as empty strings.
 pub(super) fn given(value: &Option<String>) -> Option<String> {
     value.clone().filter(|text| !text.trim().is_empty())
 }

@@ -59,7 +59,7 @@ pub struct Verdict {
     pub change: Change,
 }
 
-/// The labels of a container that define rules, as they are stored.
+/// The labels of a container that define alert rules, in the form that the state file holds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Labels {
     /// The container that has the labels.
@@ -101,7 +101,7 @@ pub enum Judged {
 }
 
 impl Book {
-    /// Creates a book with these rules. No topic has a state yet.
+    /// Creates the table of rules and topic states for the given rules. No topic has a state yet.
     #[must_use]
     pub fn new(rules: Vec<Rule>) -> Self {
         let rules = rules.into_iter().map(Arc::new).collect();
@@ -272,8 +272,8 @@ impl Book {
         verdicts
     }
 
-    /// Notes that no message was sent about a change of an alert, because of a mute, for example. A message is sent as
-    /// soon as it is allowed, if the change is still true.
+    /// Notes that no message was sent about a change of an alert, because of a mute, for example. The message is sent
+    /// as soon as messages are allowed again, unless the alert has changed back by then.
     pub fn withhold(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.told = !state.is_firing();
@@ -296,7 +296,8 @@ impl Book {
         }
     }
 
-    /// Returns the latest time by the consumer's clock in any stored state, or 0 if there is none.
+    /// Returns the latest timestamp in any stored state, or 0 if there is none. Only timestamps that were taken from
+    /// the consumer's clock count.
     #[must_use]
     pub fn newest_ms(&self) -> u64 {
         self.states().map(|(_, _, state)| state.noted_ms()).max().unwrap_or_default()
@@ -452,7 +453,7 @@ fn end_unheard(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<
     Some(Change { kind: Kind::Lapsed, audience: Audience::Quiet, ..change })
 }
 
-/// Returns a substitute for a rule of which only the name is known.
+/// Returns a placeholder for a rule that is known only by its name.
 fn stand_in(name: &str, topic: &Topic) -> Option<Rule> {
     Some(Rule {
         name: name.to_owned(),
@@ -471,8 +472,8 @@ fn heard(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
     states.iter().map(|(_, state)| (state.heard_ms, state.interval_ms)).max().unwrap_or_default()
 }
 
-/// Copies the arrival of the last sample and the interval to new states, so that a new rule does not treat the samples
-/// of a topic as missing.
+/// Copies the arrival time of a topic's last sample, and the topic's sampling interval, into the states of new rules.
+/// Otherwise a new rule would treat the samples of the topic as missing.
 fn hear(states: &mut [(Arc<Rule>, TopicState)], (heard_ms, interval_ms): (u64, u64)) {
     for (_, state) in states {
         (state.heard_ms, state.interval_ms) = (heard_ms, interval_ms);

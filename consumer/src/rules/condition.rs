@@ -46,7 +46,7 @@ pub struct Measured {
     pub for_ms: u64,
     /// How long `clear` must hold before the alert ends, in milliseconds.
     pub clear_for_ms: u64,
-    /// The value that is compared instead of each sample's own number: the growth or the mean within a time window.
+    /// If set, the rule compares the growth or the mean within a time window, and not the value of each single sample.
     pub window: Option<Window>,
 }
 

@@ -33,9 +33,9 @@ pub enum About<'a> {
     Info(Container),
     /// An event of a container.
     Event(Container),
-    /// Whether a machine still exists.
+    /// A record that says whether the named machine still exists.
     Machine(&'a str),
-    /// Whether a consumer is watching.
+    /// A record that says whether the named consumer is still monitoring.
     Consumer(&'a str),
 }
 
@@ -88,9 +88,9 @@ pub fn source(topic: &Topic) -> &str {
 }
 
 /// Returns the prefix of the topics that may stop receiving samples while `topic` still receives them, or `None` if
-/// there are no such topics. For the topic `state` of a container, these are the container's other metrics: while it
-/// does not run, only `state` and `restarts` are reported. For the topic `disk` of a machine, these are its file
-/// systems: one that was unmounted is no longer measured.
+/// there are no such topics. For the topic `state` of a container, the prefix covers the container's other metrics,
+/// because a stopped container reports only `state` and `restarts`. For the topic `disk` of a machine, the prefix
+/// covers its file systems, because an unmounted file system is no longer measured.
 #[must_use]
 pub fn parts(topic: &Topic) -> Option<String> {
     if let Some(about) = About::of(topic) {
@@ -144,8 +144,8 @@ impl Container {
         Topic::new(&to.topic_of(metric)).ok()
     }
 
-    /// Replaces the name of the container `before` in a pattern with the name of this one. Returns `None` if the
-    /// pattern does not contain that name.
+    /// Returns `pattern` with the name of the container `before` replaced by the name of `self`. Returns `None` if the
+    /// pattern does not contain the name of `before`.
     #[must_use]
     pub fn named_in(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
         const NAME_AT: usize = 3;

@@ -388,7 +388,7 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
 fn right_key(given: &str) -> String {
     let others: Vec<_> = OTHER_NAMES.iter().map(|(other, _)| *other).collect();
     let known = |name: &str| OTHER_NAMES.iter().find(|(other, _)| *other == name);
-    // The user may have misspelt a name that another alerting system uses. It is then recognized all the same.
+    // The unknown key may be a misspelling of a key from another alerting system, so similar names match too.
     let other = nearest(given, &others).filter(|_| nearest(given, &KEYS).is_none());
     match other.and_then(known) {
         Some((_, name)) => format!("it is called '{name}' here"),

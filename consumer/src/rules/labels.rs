@@ -40,15 +40,15 @@ use crate::sample::VALUE;
 /// The prefix of the labels that define rules.
 pub const PREFIX: &str = "aklight.alert.";
 
-/// How long a container must be well before an alert of a `state` or `health` label ends, because containers may fail
-/// again and again. The time is the same as in the built-in rules.
+/// How long a container must be free of the problem before an alert of a `state` or `health` label ends. The delay
+/// is needed because a container may fail repeatedly. The built-in rules use the same delay.
 const FLAPPING_CLEAR_MS: u64 = 60_000;
 
 /// The time in which restarts are counted for a `restarts` label that specifies none. The built-in rules use the same
 /// time.
 const RESTARTS_WINDOW_MS: u64 = 600_000;
 
-/// What the rule in a label can be about, besides the metrics of its container.
+/// The names that may follow `aklight.alert.` in a label that defines a rule, besides the names of metrics.
 const STATE: &str = "state";
 const HEALTH: &str = "health";
 const RESTARTS: &str = "restarts";
@@ -66,8 +66,8 @@ const HEALTHS: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 pub struct Labelled {
     /// The rules that the labels define.
     pub rules: Vec<Rule>,
-    /// The aspects of the container, such as `memory`, for which the labels define rules or switch the general rules
-    /// off. The general rules do not judge these aspects.
+    /// The aspects of the container, such as `memory`, that have a label of their own. Such a label defines a rule or
+    /// says `off`. Rules that are not defined in labels do not judge these aspects.
     pub own: BTreeSet<String>,
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,
@@ -214,7 +214,8 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
     Ok(Some(Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }))
 }
 
-/// Returns the condition of a `state` or `health` label: a word, with the durations of the sentence.
+/// Returns the condition that a `state` or `health` label defines. `sentence` is the parsed text of the label, such
+/// as `unhealthy for 1m`. It provides the word to compare with, and the durations.
 fn worded(aspect: &str, sentence: &Sentence) -> Result<Condition, String> {
     let example = if aspect == STATE { "\"failed\"" } else { "\"unhealthy for 1m\"" };
     let Some(word) = &sentence.word else {
@@ -223,7 +224,7 @@ fn worded(aspect: &str, sentence: &Sentence) -> Result<Condition, String> {
     let known: &[&str] = if aspect == STATE { &STATES } else { &HEALTHS };
     if !known.contains(&word.as_str()) {
         let hint = match (aspect, word.as_str()) {
-            // People say "stopped", but the container engine does not.
+            // Users often write "stopped", but the container engine calls that state "exited".
             (STATE, "stopped") => "did you mean 'exited'?".to_owned(),
             // Some YAML parsers read `off` without quotes as `false`.
             (_, "false") => "did you mean \"off\"? Put it in quotes".to_owned(),

@@ -46,9 +46,9 @@ use super::{Condition, Rule};
 use crate::sample::Sample;
 pub use state::{Phase, TopicState};
 
-/// The maximum time in milliseconds by which a sample may be older than one that arrived before it. A busy broker may
-/// store the later sample first. If a sample is older by more than this, the clock of the machine that measures was set
-/// back.
+/// The maximum time, in milliseconds, by which samples may arrive out of order. A busy broker may store a later
+/// sample first. If a sample is older than the previous one by more than this limit, the consumer assumes that the
+/// clock of the measuring machine was set back.
 const DISORDER_MS_MAX: u64 = 5_000;
 
 /// The maximum time in milliseconds after the end of an alert during which a new alert counts as a return of the same
@@ -247,8 +247,8 @@ pub fn on_tick(
             if !before.is_silent(*after_ms, now_ms, watching_since_ms) {
                 return quiet();
             }
-            // Samples are missing again. If people were not notified that the last such alert was over, they are not
-            // notified of this one either.
+            // Samples are missing again. If people were never notified that the previous alert about missing samples
+            // had ended, they believe that it still fires. Then they are not notified of the new alert.
             let audience = if before.told { Audience::Quiet } else { Audience::Everyone };
             (Kind::Fired, audience, before.heard_ms)
         }
@@ -258,14 +258,14 @@ pub fn on_tick(
             (Kind::Fired, Audience::Telephone, since_ms)
         }
         (condition, Phase::Firing { since_ms, said_ms }) => {
-            // If no samples of a topic arrive, it is unknown whether its threshold is still passed, so no reminder is
-            // sent.
+            // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
+            // is sent.
             let known = matches!(condition, Condition::Absent { .. })
                 || silent_ms <= before.silence_ms(KNOWN_MS_MAX);
             let due = rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(said_ms) >= repeat);
             let audience = match (known, due) {
-                // People get no reminder of an alert that they were not told of. The next sample that is not late
-                // reports the alert.
+                // People get no reminder of an alert that they were never notified of. The next sample that arrives
+                // without delay reports the alert.
                 (true, true) if !before.told => Audience::Quiet,
                 (true, true) => Audience::Everyone,
                 (true, false) if before.reminder_owed => Audience::Telephone,
@@ -299,7 +299,7 @@ pub fn on_tick(
     (after, Some(change))
 }
 
-/// The values by which a sample is judged if the rule compares numbers or words.
+/// The condition and the times that are needed to judge one sample under a rule that compares numbers or words.
 struct Run<'a> {
     at_ms: u64,
     now_ms: u64,
@@ -361,7 +361,8 @@ impl Run<'_> {
     }
 }
 
-/// Decides which channels are notified of the change that a sample caused, and updates `told` in `after`.
+/// Decides which channels are notified of the change that a sample caused. Also updates `after.told`, which says
+/// whether the last message to people reported the alert as firing.
 fn hear(
     before: &TopicState,
     after: &mut TopicState,

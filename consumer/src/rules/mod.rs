@@ -130,8 +130,9 @@ pub struct Rule {
     pub severity: Severity,
     /// The channels that are notified. `None` means the default: the console and all channels that are set up.
     pub notify: Option<Vec<Channel>>,
-    /// The channels to use when another channel does not deliver a message, for a while or permanently. The first one
-    /// that is set up and that the rule does not notify anyway is used. If there is none, the console is used.
+    /// The channels to use when another channel does not deliver a message, for a while or permanently. The consumer
+    /// uses the first fallback channel that is set up and is not one of the rule's regular channels (`notify`). If
+    /// there is none, it uses the console.
     pub fallback: Vec<Channel>,
 }
 

@@ -39,7 +39,7 @@ struct Name {
     since_ms: u64,
     /// The processes and the time of their last sample, the newest last.
     heard: Vec<(String, u64)>,
-    /// When a process last sent a sample again after another process had sent one. This shows that both are running.
+    /// The last time at which two processes were seen to send samples alternately. This shows that both are running.
     shared_ms: Option<u64>,
 }
 
@@ -47,8 +47,8 @@ impl Namesakes {
     /// Returns the sample with an additional field: the number of other producers that send under the same name.
     /// Returns `None` if that number is not known.
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
-        // A late sample may have been kept on disk by an earlier process of the producer, so it does not prove that the
-        // process is still running.
+        // A sample that is marked `late` may have been buffered on disk by an earlier process of the producer. So it
+        // does not prove that the process that measured it is still running.
         let instance = sample.word("instance").filter(|_| sample.flag("late") != Some(true))?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
@@ -82,9 +82,9 @@ impl Namesakes {
 mod tests {
     use super::*;
 
-    /// Each letter of `instances` stands for a sample, and equal letters for samples of the same
-    /// process. Returns for each sample the number of other producers that was added to it. The
-    /// interval of the samples must not change the result.
+    /// Feeds one sample for each letter of `instances` to the counter. Equal letters stand for
+    /// samples of the same process. Returns, for each sample, the number of other producers that
+    /// were counted under the same name. The interval of the samples must not change the result.
     fn counted(instances: &str) -> Vec<Option<f64>> {
         let seldom = counted_every(300_000, instances);
         assert_eq!(seldom, counted_every(10_000, instances));

@@ -1,5 +1,5 @@
-//! Decides when this consumer may judge records: when it is the active one of its name (it has the turn), and not too
-//! many of its own records wait for a broker.
+//! Decides when this consumer may judge records. There are two conditions. The consumer must be the active one among
+//! the consumers with the same id, and not too many of its own records may be waiting for a broker.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// list them.
 const SAY_WATCHING_EVERY: Duration = Duration::from_secs(600);
 
-/// The task that makes this consumer the active one of its name and keeps it active.
+/// The task that acquires and renews the lease, which lets only one of several consumers with the same id be active.
 pub(super) struct Turn {
     pub(super) turns: watch::Receiver<Turns>,
     pub(super) stop: oneshot::Sender<()>,
@@ -102,7 +102,7 @@ impl Shell {
         self.subscribed = followed;
     }
 
-    /// Subscribes again if new rules name other topics.
+    /// Subscribes again if a change of the rules has changed the topics that the consumer must read.
     pub(super) async fn subscribe_anew(&mut self) {
         if self.subscription.is_some() && self.followed() != self.subscribed {
             self.commit();
@@ -115,7 +115,7 @@ impl Shell {
     }
 
     /// Updates whether records may be processed now. Opens the subscription when this consumer becomes the active one
-    /// of its name.
+    /// among the consumers with the same id.
     pub(super) async fn look_at_turn(&mut self) -> anyhow::Result<()> {
         let turns = self.turns();
         let working = self.subscription.is_some();
@@ -131,8 +131,8 @@ impl Shell {
             );
         }
         match turns {
-            // No broker has said yet which consumer is active. The waiting messages are sent all the same, because they
-            // may be urgent. If another consumer was active and cannot reach a broker either, its turn has expired by
+            // No broker has said yet which consumer is active. The waiting messages are sent anyway, because they may
+            // be urgent. If another consumer was active and cannot reach a broker either, its lease has expired by
             // now.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
@@ -190,7 +190,7 @@ impl Shell {
     }
 }
 
-/// Waits until another consumer becomes active, or the state of this one changes.
+/// Waits for a change of the lease, which says which of several consumers with the same id is active.
 pub(super) async fn turned(turn: &mut Option<Turn>) {
     let changed = match turn {
         Some(turn) => turn.turns.changed().await.is_ok(),

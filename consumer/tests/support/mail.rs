@@ -26,7 +26,7 @@ pub enum Line {
     Plain,
     /// TLS from the beginning.
     Tls(Arc<ServerConfig>),
-    /// TLS after STARTTLS. E-mails before it are refused.
+    /// The connection is upgraded to TLS by STARTTLS. E-mails are refused until then.
     StartTls(Arc<ServerConfig>),
 }
 

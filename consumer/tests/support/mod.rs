@@ -49,28 +49,28 @@ pub struct Log {
     pub asked_for_ends: usize,
     /// How often a consumer registered.
     pub registrations: usize,
-    /// The records by which consumers of the same name agree which one is active (turns). They have
-    /// a partition of their own, so that tests can count the other records.
+    /// The lease records, which decide which of several consumers with the same id is active. They
+    /// have a partition of their own, so that tests can count the other records.
     pub turns: Vec<(String, String)>,
-    /// The start offset of the partition that holds all other records. Earlier records were
-    /// deleted.
+    /// The start offset of the partition that holds `records`. Earlier records were deleted.
     pub start: u64,
-    /// How often a producer of the records in `turns` has registered.
+    /// How many times a producer has registered to write lease records, which decide which consumer
+    /// is active.
     pub turn_takers: usize,
     /// How many of the next records about alerts the fake broker refuses with the error `busy`.
     pub busy: usize,
-    /// Whether the records by which a consumer becomes or stays active (turns) are refused, for
-    /// example because its token does not allow them.
+    /// Whether the fake broker refuses the lease records that a consumer needs to become or stay
+    /// active. A real broker does so if, for example, the consumer's token does not allow them.
     pub refuses_turns: bool,
     highest: HashMap<String, u64>,
     once: HashMap<(String, u64), (u64, PartitionId)>,
 }
 
-/// The partition of the records by which consumers agree which one is active (turns). The key
-/// `consumers/c1` belongs to it.
+/// The partition that holds the lease records, which consumers use to elect the active consumer.
+/// The key `consumers/c1` maps to this partition.
 const TURNS: PartitionId = PartitionId(1);
-/// How far a sequence number may be below the highest one of its producer. A real broker instead
-/// remembers this number of sequence numbers (PROTOCOL.md).
+/// How far a sequence number may be below the highest one of its producer before the fake broker
+/// refuses it as too old. A real broker instead remembers 8,192 sequence numbers (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
 impl Log {

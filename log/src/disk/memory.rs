@@ -85,9 +85,9 @@ impl MemoryDisk {
         std::mem::take(&mut self.shared.inner.lock().trace).into()
     }
 
-    /// Makes one operation fail: the next one of this kind on a file whose name contains `name_holds`, after
-    /// `operations_before` such operations have succeeded. The kind is a word of [`DiskOp`]'s text: `write`, `sync`,
-    /// `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
+    /// Makes one operation fail. An operation matches if it has the kind `kind` and the name of its file contains
+    /// `name_holds`. The first `operations_before` matching operations succeed, and the next one fails. The kind is a
+    /// word of [`DiskOp`]'s text: `write`, `sync`, `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
     pub fn fail(
         &self,
         kind: &'static str,
@@ -111,8 +111,8 @@ impl MemoryDisk {
         self.shared.inner.lock().faults.add_standing(kinds, path_holds, error);
     }
 
-    /// Makes every operation that changes something fail after this number of such operations. With it, a test can try
-    /// a crash at every possible moment.
+    /// Lets the given number of modifying operations succeed, and makes all later ones fail. A test can use this to
+    /// simulate a crash at every possible moment.
     pub fn stop_after(&self, operations: usize) {
         self.shared.inner.lock().faults.stop_after(operations);
     }
@@ -447,7 +447,8 @@ impl DiskFile for MemoryFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
-        // Changes that are made while the sync is blocked are not part of it. This is the least that a disk guarantees.
+        // Changes that are made while the sync is blocked do not become durable by this sync. A real disk does not
+        // guarantee that they do either.
         let file = inner.file(self.id)?;
         let end = file.settled + file.pending.len();
         inner.syncs_waiting += 1;

@@ -28,7 +28,8 @@ impl Part {
         Self { at, len, records, crc: crc32c::crc32c(bytes) }
     }
 
-    /// Writes the part of a batch that a block of the index stands for, or a zero if the block holds whole batches.
+    /// Appends the position, sizes and checksum of `part` to `bytes`. Appends a single zero if `part` is `None`, which
+    /// means that the index block holds whole batches.
     pub(super) fn encode(part: Option<&Self>, block_at: u64, bytes: &mut Vec<u8>) {
         let Some(Self { at, len, records, crc }) = part else { return put_varint(bytes, 0) };
         for number in [u64::from(*len), at - block_at, u64::from(*records), u64::from(*crc)] {

@@ -14,7 +14,8 @@ use foldhash::fast::RandomState;
 use super::{UNKNOWN_TOPIC, put_sized};
 use crate::varint::Varints;
 
-/// The maximum number of topics that a search goes through in a segment that grows. This takes about a millisecond.
+/// The maximum number of topics that a search examines in a segment that is still written to. Examining that
+/// many topics takes about a millisecond.
 pub(super) const GROWING_MAX: usize = 16 << 10;
 
 /// The topics of a segment.
@@ -87,8 +88,8 @@ impl Topics {
         }
     }
 
-    /// Whether the segment grows and has very many topics. Its writer would have to wait while a search goes through
-    /// them.
+    /// Whether the segment is still written to and has very many topics. The writer would have to wait while a
+    /// search examines all these topics.
     pub(super) fn are_many_and_grow(&self) -> bool {
         matches!(self, Self::Table(table) if table.0.len() > GROWING_MAX)
     }

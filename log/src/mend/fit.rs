@@ -18,12 +18,12 @@ use crate::report::Damage;
 use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
 use crate::segment::Segment;
 
-/// Entries from another broker that fill a hole of this log, and the place of the hole.
+/// Entries from another broker that fill a hole of this log, and the position of the hole.
 pub(super) struct Fit<'a> {
     /// The damage that the entries replace.
     pub damage: Damage,
     pub run: &'a [Batch],
-    /// Whether the log ends with the entries, because the log's later entries do not follow them.
+    /// Whether the log ends after the inserted entries, because its own later entries do not continue them.
     pub ends: bool,
     /// The first of this log's own entries that was replaced by others.
     pub replaces: Option<RaftIndex>,
@@ -51,8 +51,8 @@ pub(super) fn fit<'a>(
         if header.index < committed {
             return no(header, "the log has another entry there, which is committed".to_owned());
         }
-        // No earlier entry is needed if all entries before this one are committed, or if the log begins with this
-        // entry.
+        // The two logs differ at this entry, so the entry before it must be given too. That is not necessary if all
+        // earlier entries are committed, or if the log begins with this entry.
         if place == 0 && header.index > committed.max(first_index(found)) {
             return Err(MendError::Differs(header.index));
         }
@@ -160,7 +160,7 @@ fn check_run(run: &[Batch]) -> Result<(), MendError> {
     Ok(())
 }
 
-/// Checks that the first entry's term is not below that of a purged entry directly before it.
+/// Checks that `first` does not have a lower term than the entry directly before it, if that entry was purged.
 fn check_terms(found: &Recovered, first: &BatchHeader) -> Result<(), MendError> {
     let purged = found.purged.filter(|point| point.index.next() == first.index);
     match purged.filter(|point| point.term > first.term) {
@@ -172,7 +172,8 @@ fn check_terms(found: &Recovered, first: &BatchHeader) -> Result<(), MendError> 
     }
 }
 
-/// Checks that the entries make the log at least as up to date as the acknowledged end that it lost.
+/// Checks entries that replace a lost end of the log. They must make the log at least as up to date as the last
+/// entry that it had acknowledged.
 fn check_end(hole: &Hole, run: &[Batch]) -> Result<(), MendError> {
     let (Some(lost), Some(last)) = (hole.lost, run.last().map(|batch| batch.header)) else {
         return Ok(());

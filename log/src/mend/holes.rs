@@ -1,4 +1,4 @@
-//! The holes of a log: the missing stretches that another broker can be asked for.
+//! The holes of a log: the ranges of missing entries, which can be requested from another broker.
 
 use aklight_common::RaftIndex;
 
@@ -7,12 +7,12 @@ use crate::report::{Damage, LostEnd};
 
 /// A range of entries that the log lacks, and whether it is the log's end.
 pub(super) struct Hole {
-    /// The whole hole, described as one damage. The segment and the position are those of its first part.
+    /// The whole hole, described as one damaged range. The segment and the position are those of its first part.
     pub damage: Damage,
     pub lost: Option<LostEnd>,
-    /// The damages that make up the hole. Usually there is one. Recovery reports several if the end of a segment and
-    /// the start of the next one are damaged, because a segment's name gives only its first offset, not its first
-    /// entry.
+    /// The damaged ranges that make up the hole. Usually there is one. Recovery reports several if the end of a
+    /// segment and the start of the next one are damaged, because a segment's name gives only its first offset, not
+    /// its first entry.
     pub parts: Vec<Damage>,
 }
 

@@ -86,7 +86,7 @@ impl Recovery<'_> {
         Some((term, RaftIndex(next.index.0.checked_sub(1)?)))
     }
 
-    /// Decides where the log ends, and cuts off or sets aside the bytes after that.
+    /// Decides where the log ends. The bytes after the end are cut off, and copied to another file if necessary.
     pub(super) fn settle_end(&mut self, found: &mut Vec<Loaded>) -> Result<End, OpenError> {
         let start = self.purged.map_or(Next { index: RaftIndex(0), offset: Offset(0) }, |point| {
             Next { index: point.index.next(), offset: point.end_offset }
@@ -97,7 +97,7 @@ impl Recovery<'_> {
         let next = if is_behind { start } else { stored };
         let last = self.last_before(next, found);
         // Terms never decrease. So if the log ends with a later term than that of the acknowledged entry, the log was
-        // truncated or mended after that entry was acknowledged, and nothing is lost.
+        // truncated or repaired after that entry was acknowledged, and nothing is lost.
         let is_lost = |point: &Point| {
             point.index >= next.index && last.is_none_or(|(term, _)| term <= point.term)
         };
@@ -133,8 +133,9 @@ impl Recovery<'_> {
         if let Some(lost) = lost {
             return Ok(Self::end_behind(lost, next));
         }
-        // Any bytes of this segment that are worth examining have been set aside by now. The segment must be removed,
-        // because a truncation to the purged entry would search this segment for the end of that entry.
+        // If the last segment ends before the purged entry, the segment must be removed. Otherwise a truncation to the
+        // purged entry would search the segment for the end of that entry. Any bytes that are worth examining have
+        // already been copied to another file.
         if is_behind {
             self.remove(found.drain(..))?;
         }
@@ -232,8 +233,8 @@ impl Recovery<'_> {
         })
     }
 
-    /// Returns the acknowledged entries that are missing at the end of the log, if any. They may have been lost before
-    /// an earlier opening.
+    /// Returns the acknowledged entries that are missing at the end of the log, if any. They may have been missing
+    /// already when the log was opened the last time.
     fn lost_end(&self, next: Next) -> Option<LostEnd> {
         let point = self.acknowledged.filter(|point| point.index.next() == next.index)?;
         let hole = self.report.damaged.iter().find(|damage| damage.resume_index == next.index)?;
@@ -249,7 +250,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Writes those bytes of a file again that are not known to be durable. The caller syncs the file afterwards. See
+/// Rewrites the bytes of a file that are not known to be durable. The caller syncs the file afterwards. See
 /// [`Slots::rewrite`](crate::slots::Slots::rewrite) for why a sync alone is not enough.
 pub(crate) fn write_again(file: &dyn DiskFile, from: u64, upto: u64) -> io::Result<()> {
     let mut position = from;

@@ -27,8 +27,8 @@ pub(super) struct Loaded {
     /// The index, if the segment was read through.
     pub index: Option<SegmentIndex>,
     pub damages: Vec<Damage>,
-    /// The number of bytes after the last good batch that are neither trailing zeros nor damage followed by a good
-    /// batch.
+    /// The number of bytes that remain after the last good batch. Trailing zeros do not count. Damage that is
+    /// followed by a good batch does not count either.
     pub leftover: u64,
     pub leftover_holds_batches: bool,
     /// Bytes that are known to have been durable when the last batch was written.
@@ -56,7 +56,8 @@ impl Recovery<'_> {
         let path = self.dir.join(name.file());
         let opened = compressed::open(self.disk, &path).map_err(at("open", &path))?;
         let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
-            // The segments after this one are gone. The log continues in this one, so it must be uncompressed.
+            // The segments after this compressed one no longer exist. New batches will be appended to it, so it must be
+            // decompressed.
             Some(_) if last => self.expand(&path, &*opened.file).map_err(at("rewrite", &path))?,
             _ => opened,
         };

@@ -178,9 +178,9 @@ impl Writer {
         self.drop_segments(point)
     }
 
-    /// Returns the offset where the log continues after a purge past its end. If the log already reaches past this
-    /// offset, with entries that were never committed, its entries are truncated first. Otherwise the next segment,
-    /// which is named after the offset, could have a lower name than the previous one.
+    /// Returns the offset where the log continues after a purge past its end. The log may already reach past this
+    /// offset, with entries that were never committed. In that case the log is truncated first. Otherwise the next
+    /// segment, which is named after the offset, could sort before the previous segment.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();

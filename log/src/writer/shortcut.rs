@@ -29,12 +29,13 @@ const SLOW_PAUSE_US: u64 = 1_000_000;
 /// an async runtime keeps its other threads.
 static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
 
-/// The next sync is made in the caller's thread only if earlier syncs took no longer than this on average.
+/// The maximum average duration of earlier syncs, in microseconds, at which the next sync is still made in the
+/// caller's thread.
 const QUICK_SYNC_US: u64 = 500;
 
-/// An append that comes within this time after a sync is not synced in the caller's thread. Its caller has probably
-/// waited for that sync. Other callers may have waited too, and will append at the same moment. So the append is left
-/// to the writer thread, which makes one sync for all of them.
+/// The period after a sync, in microseconds, during which an append is not synced in the caller's thread. The
+/// caller of such an append has probably waited for the previous sync. Other callers may have waited too, and
+/// will append at the same moment. So the append is left to the writer thread, which makes one sync for them all.
 const BACK_TO_BACK_US: u64 = 30;
 
 impl Writer {
@@ -49,9 +50,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // The hint file, which says how far the log was acknowledged and committed, is written only now, and not right
-        // after the last append. By now the caller has often noted that this append is committed. One write of the hint
-        // then stores both.
+        // The file `committed`, which says how far the log was acknowledged and committed, is written only now, and not
+        // right after the previous append. By now the caller has often reported that append as committed. One write
+        // then stores both positions.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }

@@ -53,7 +53,7 @@ impl Writer {
         Some(interval.saturating_sub(Duration::from_micros(since)))
     }
 
-    /// Returns whether the running sync takes so long that nothing more is written until it is finished.
+    /// Returns whether the running sync has taken too long. If so, nothing more is written until it is finished.
     pub(super) fn is_sync_late(&self) -> bool {
         let since_us = || self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
         self.syncing.is_some() && since_us() >= PATIENCE_US

@@ -24,7 +24,7 @@ impl Syncer {
         let (files, queue) = bounded::<Wanted>(1);
         let sync = move || {
             for Wanted { file, teller } in queue {
-                // If the writer is gone, the result is not needed.
+                // If the writer was dropped, the result is not needed.
                 let _ = teller.send(file.sync());
             }
         };

@@ -17,7 +17,7 @@ use aklight_log::{
 
 pub const DIR: &str = "/data/partition_0.log";
 
-/// Longer than any disk takes; a test that waits so long has failed.
+/// The maximum time that a test waits before it fails. This is longer than any disk takes.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn dir() -> &'static Path {
@@ -91,7 +91,8 @@ pub fn purge(log: &Log, upto: u64) -> io::Result<()> {
     wait(|done| log.purge(RaftIndex(upto), done))
 }
 
-/// Compresses every sealed segment for which that saves something. Returns their number.
+/// Compresses every sealed segment whose compression saves space. Returns the number of compressed
+/// segments.
 pub fn compress(log: &Log) -> io::Result<usize> {
     let mut count = 0;
     while let Some(made) = log.compress_next(RaftIndex(u64::MAX - 1))? {

@@ -21,8 +21,8 @@ pub(super) struct Positions {
     confirmed: BTreeMap<Key, Offset>,
     /// The first offset that the consumer has not acknowledged, or the position at which it began.
     acking: BTreeMap<Key, Offset>,
-    /// Positions of consumers that are too high, each with the highest position that was expected. They are not
-    /// violations if retention deleted the records in between, which is known only at the end.
+    /// The positions of consumers that are too high, each with the highest position that was expected. Such a position
+    /// is not a violation if retention deleted the skipped records. That is known only at the end of the run.
     ahead: Vec<(Key, Offset, Offset)>,
 }
 

@@ -1,5 +1,5 @@
-//! Checks that committed records never change. Every read of an offset, from any broker and at any time, returns the
-//! record that was first seen there or that a producer was told is there.
+//! Checks that committed records never change. Every read of an offset, from any broker and at any time, must
+//! return the record that was first seen at this offset, or that was acknowledged with this offset.
 
 use super::Invariant;
 use crate::event::{Outcome, RecordId};
@@ -21,8 +21,8 @@ impl Invariant for Unchanging {
             },
         };
         let Some(was) = history.at(partition, offset).filter(|was| *was != record) else { return };
-        // If a replica holds another record in place of an acknowledged one, it has lost that record. `durable` reports
-        // this.
+        // If a replica holds another record in place of an acknowledged record, it has lost the acknowledged record.
+        // The check in the module `durable` reports that loss.
         let is_acked = |id: RecordId, place: (PartitionId, Offset)| {
             history.record(id).is_some_and(|r| r.acked() == Some(place))
         };

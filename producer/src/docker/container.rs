@@ -25,13 +25,14 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// them, if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// If the engine does not report an event in time, the producer derives the event from the container's state. For this
-/// number of microseconds afterwards, it ignores events of the engine that are older than the derived one, so that
-/// nothing is reported twice. Without this limit, setting the clock back would hide new events. The period is measured
-/// with the monotonic clock.
+/// The period, in microseconds, during which late events of the container engine are ignored. If the engine does
+/// not report an event in time, the producer derives the event from the container's state, and the period begins.
+/// Events that are older than the derived event are then ignored, so that nothing is reported twice. Without a
+/// limit on the period, setting the clock back would hide new events. The period uses the monotonic clock.
 const EVENT_LATE_US: u64 = 30_000_000;
 
-/// The memory use, in percent of the limit, from which a container may reach its limit within a second.
+/// The threshold for memory use, in percent of the limit. At or above it, a container may reach its limit within
+/// a second.
 const NEARLY_FULL: f64 = 75.0;
 
 /// A moment at which all containers are measured.
@@ -189,9 +190,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that the end was requested. The events before it do not show this if the
-                // container was waiting for a restart after a failure when it was stopped, or if it ended a long time
-                // after the request.
+                // A `stop` event shows that the end of the container was requested. Earlier events do not show this in
+                // two cases: the container was stopped while it waited for a restart after a failure, or it ended a
+                // long time after the request.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -224,8 +225,8 @@ impl Container {
         let end = self.ended(code, ts_ms);
         out.keep(&self.topics.events(), &Told::Die.record(ts_ms, &end, &self.last));
         // Without this sample, a container that is restarted at once would have no sample of its end. The sample must
-        // be newer than the last regular one, which may have been written between the end and the container engine's
-        // event. Otherwise, a reader that processes samples in the order of their times would skip this one.
+        // be newer than the last regular sample, which may have been written between the end and the container engine's
+        // event. Otherwise, a reader that processes samples in time order would skip the sample of the end.
         self.state_ms = ts_ms.max(self.state_ms + 1);
         out.keep(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
     }
@@ -349,7 +350,8 @@ impl Container {
                 // A swap use of 0 is left out on a machine without swap. Otherwise, each container would have an empty
                 // chart.
                 reading.swap = reading.swap.filter(|bytes| tick.has_swap || *bytes > 0);
-                // If there is no earlier count, the counted kills may have happened long ago and are ignored.
+                // New out-of-memory kills are detected by comparing the counter with its previous value. Without a
+                // previous value, the counted kills are ignored, because they may have happened long ago.
                 let kills = reading.oom_kills.zip(self.oom_kills);
                 self.oom_seen |= kills.is_some_and(|(now, before)| now > before);
                 self.oom_kills = reading.oom_kills.or(self.oom_kills);
@@ -426,7 +428,7 @@ impl Container {
         }
     }
 
-    /// Writes an `info` record, which describes the container or says that it is gone.
+    /// Writes an `info` record, which describes the container or says that it is no longer present.
     pub(super) fn tell_info(&mut self, now: Moment, present: bool, out: &mut Lines) {
         self.info_due_us = now.monotonic_us + INFO_EVERY_US;
         out.keep(&self.topics.info(), &self.info(now, present));

@@ -44,7 +44,7 @@ pub const CONTAINERS_MAX: usize = 1024;
 /// ten metrics, and they are not needed every second.
 const SELDOM_US: u64 = 5_000_000;
 
-/// News from the container engine.
+/// A message with information from the container engine.
 #[derive(Debug)]
 pub enum News {
     /// The current details of a container, and the event that caused the request for these details, if there is one.
@@ -73,7 +73,8 @@ pub struct Containers {
     /// since the last measurement.
     changed: bool,
     overflowed: bool,
-    /// The number of ticks (regular measurements) after which all metrics are written, and not only the frequent ones.
+    /// The interval, in ticks (regular measurements), at which all metrics are written. At other ticks, only the
+    /// frequent metrics are written.
     seldom_ticks: u64,
     seldom_us: u64,
     ticks: u64,
@@ -121,7 +122,7 @@ impl Containers {
         self.known.iter().filter(move |(_, container)| asked(container)).map(|(id, _)| id)
     }
 
-    /// Processes news from the container engine.
+    /// Processes a message from the container engine.
     pub fn take(&mut self, news: News, now: Moment, out: &mut Lines) {
         self.engine_there = !matches!(news, News::Lost(_));
         self.engine_error.clear();
@@ -195,7 +196,7 @@ impl Containers {
     ) {
         let id = details.id.clone();
         if !self.filter.takes(&details.name, &details.image, &details.labels) {
-            // The container may have been watched under another name.
+            // The filter excludes the container now, but it may have been watched earlier under another name.
             if let Some(mut container) = self.known.remove(&id) {
                 container.tell_info(now, false, out);
             } else if let Some(kept) = self.roster.take(&id) {
@@ -258,7 +259,8 @@ impl Containers {
         self.known.insert(id, container);
     }
 
-    /// Writes that a container known from an earlier process is no longer watched.
+    /// Writes an `info` record which says that a container is no longer watched. The container is known only from an
+    /// earlier run of the producer.
     fn tell_gone(&self, id: &str, kept: &Kept, now: Moment, out: &mut Lines) {
         let topics = Topics::new(&self.producer, &kept.name, id);
         out.keep(&topics.info(), &presence(id, now.wall_ms, false));

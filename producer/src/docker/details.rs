@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use super::shapes::{HostConfig, Inspected};
 use crate::sample::Sample;
 
-/// The exit code of a program that was ended by a signal is this number plus the number of the signal.
+/// The base for the exit code of a program that was ended by a signal. The signal's number is added to it.
 pub const BY_SIGNAL: i64 = 128;
 
 /// The exit code of a program that was ended by SIGKILL.
@@ -187,7 +187,7 @@ impl Details {
         info
     }
 
-    /// Whether the records that [`Self::info`] returns for two descriptions differ.
+    /// Whether [`Self::info`] returns a different record for these details than for `before`.
     #[must_use]
     pub fn tells_more_than(&self, before: &Self) -> bool {
         let told = |details: &Self| details.info(0, true).to_json();

@@ -1,5 +1,5 @@
-//! Events of containers, and the measurements of the last minute, which are added to the record of a container's end
-//! and to those of some other events.
+//! Events of containers, and each container's measurements of the last minute. These measurements are added to the
+//! event record when a container ends, and for some other events.
 
 use std::collections::VecDeque;
 
@@ -23,7 +23,7 @@ pub const FILTERS: &str = r#"{"type":["container"],"event":["create","start","ki
 pub enum Action {
     /// The container was started.
     Start,
-    /// This signal was sent to the container; `None` if the container engine does not name the signal.
+    /// The given signal was sent to the container; `None` if the container engine does not name the signal.
     Kill(Option<i64>),
     /// The container was stopped.
     Stop,
@@ -35,7 +35,7 @@ pub enum Action {
     Restart,
     /// The container was removed.
     Destroy,
-    /// The container's health status changed to this one; `None` if the container engine does not give the status.
+    /// The container's health status changed to the given value; `None` if the container engine does not give it.
     Health(Option<String>),
     /// The container's description changed. No event record is written for this.
     Change,
@@ -101,7 +101,7 @@ pub enum Told<'a> {
     Restart,
     /// The container was removed.
     Destroy,
-    /// The health status changed to this one.
+    /// The container's health status changed to the given value.
     Health(&'a str),
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// The label with which a container can forbid that it is watched.
+/// The label that excludes a container from being watched if its value is `false`.
 const ENABLE: &str = "aklight.enable";
 
 /// A pattern that a container may match.

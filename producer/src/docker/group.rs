@@ -29,7 +29,7 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 /// `user.slice/user-1000.slice/user@1000.service/user.slice/pod-….slice/libpod-….scope` has a depth of six.
 const SEARCH_DEPTH_MAX: usize = 8;
 
-/// The maximum number of control groups that are examined to find that of one container.
+/// The maximum number of control groups that are examined in the search for one container's group.
 const SEARCH_GROUPS_MAX: usize = 20_000;
 
 /// The control group hierarchies of the machine.
@@ -241,8 +241,8 @@ impl ContainerFiles {
         }
     }
 
-    /// Reads the current values of the container. Without `all`, leaves out those that are written only every few
-    /// seconds.
+    /// Reads the current values of the container. If `all` is `false`, leaves out the values that are written only
+    /// every few seconds.
     ///
     /// # Errors
     /// When the control group no longer exists, because the container has ended.

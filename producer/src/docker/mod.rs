@@ -62,8 +62,9 @@ use group::Hierarchies;
 use pipe::Lines;
 use watcher::{Asked, Watcher};
 
-/// The maximum number of messages from the container engine that wait to be processed. An engine sends fewer between
-/// two reads. If there are more, the task that receives them ([`watcher`]) waits before it passes on the next one.
+/// The maximum number of messages from the container engine that wait to be processed. Normally, fewer messages
+/// arrive between two reads of the queue. If the queue is full, the task that receives the messages ([`watcher`])
+/// waits before it passes on the next one.
 const NEWS_MAX: usize = 64;
 
 /// How often the counters of this process are sent to the parent: twice as often as the parent reports them.

@@ -22,9 +22,8 @@ const JOINS_MAX: usize = 8;
 #[must_use]
 pub fn networks(known: &BTreeMap<String, Container>) -> HashMap<String, Network> {
     let running = || known.iter().filter(|(_, container)| container.details.is_running());
-    // The owner of a network is the container that was not configured to join another container's network. If there are
-    // several such containers, the owner is the one of them that started first. If there is none, the owner is the
-    // container that started first.
+    // One container counts as the owner of each network. Containers that were not configured to join another
+    // container's network are preferred. Among equal candidates, the container that started first is the owner.
     let mut owners: HashMap<String, (bool, Option<u64>, &str)> = HashMap::new();
     for (id, container) in running() {
         if let Some(space) = name_space(known, id, container) {

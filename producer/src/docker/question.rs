@@ -21,8 +21,8 @@ pub const QUIET: Duration = Duration::from_millis(200);
 /// The maximum number of past events that are read. Docker remembers 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// The past events of a container are read up to this long after its end. Docker reports a stop some milliseconds after
-/// the end that the stop caused.
+/// The time after a container's end, in milliseconds, up to which its past events are read. If a stop caused the
+/// end, Docker reports the `stop` event some milliseconds after the end.
 const STOP_AFTER_END_MS: u64 = 1_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -92,9 +92,10 @@ async fn describe(
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
         match end {
-            // The exit code of the event is used, because the container may already run again.
+            // The exit code is taken from the event and not from the details, because the container may be running
+            // again.
             Some(end) if with_output && end.action != Action::Die(Some(0)) => {
-                // If the container already runs again, its start time is later than this end and does not count.
+                // If the container is running again, its start time is later than the reported end, and is ignored.
                 let started_ms = details.started_ms.filter(|started| *started <= end.ts_ms);
                 details.last_output = engine.last_output(id, started_ms, end.ts_ms).await;
             }

@@ -22,8 +22,9 @@ const SIGINT: i64 = 2;
 const SIGKILL: i64 = 9;
 const SIGTERM: i64 = 15;
 
-/// The maximum time between a signal that a program can handle and an end that counts as caused by this signal. This is
-/// longer than `docker stop` and compose usually wait before they send SIGKILL.
+/// The maximum time from a signal to the end of a container, if the end is to count as caused by the signal. It
+/// applies to signals that a program can handle. It is longer than `docker stop` and compose usually wait before
+/// they send SIGKILL.
 const ANSWER_MS_MAX: u64 = 120_000;
 
 /// The maximum time between a `start` event and the `restart` event that belongs to it. Docker reports the `restart`
@@ -60,8 +61,8 @@ impl Requests {
                 self.signal = Some((signal, at_ms));
             }
             Action::Kill(_) => self.asked_ms = Some(at_ms),
-            // The container engine reports the requests that caused an end before the end itself, so no request is
-            // missing.
+            // If requests caused the end, the container engine reports them before the `die` event. So no request is
+            // missing now.
             Action::Die(_) => self.missed = false,
             _ => {}
         }

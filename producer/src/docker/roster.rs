@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::details::Details;
 
-/// The file's name in the folder of the spool.
+/// The name of the file that stores the known containers. It is in the spool folder, next to the unsent records.
 pub const FILE: &str = "containers";
 
 /// The stored data of a container.
@@ -36,8 +36,8 @@ impl Kept {
         Self { name: name.clone(), started_ms: *started_ms, on_purpose: *on_purpose }
     }
 
-    /// Adds the stored facts about the container's last end to `details`, unless the container was started again since
-    /// then.
+    /// Adds to `details` the stored information on whether the container's last end was requested. Does nothing if the
+    /// container has been started again since then.
     pub fn add_to(&self, details: &mut Details) {
         if details.started_ms == self.started_ms {
             details.on_purpose = details.on_purpose.max(self.on_purpose);
@@ -52,7 +52,7 @@ type Containers = BTreeMap<String, Kept>;
 #[derive(Debug)]
 pub struct Roster {
     path: PathBuf,
-    /// The containers in the file of an earlier process, without those that this process has already handled.
+    /// The containers that an earlier producer process stored in the file and that this process has not handled yet.
     before: Containers,
     written: Containers,
 }

@@ -262,14 +262,14 @@ pub struct CpuUsage {
     pub percpu_usage: Vec<u64>,
 }
 
-/// How often the CPU quota stopped the container.
+/// How often the container was paused (throttled) because it had used up its CPU quota.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Throttling {
     /// The number of periods of the CPU quota.
     #[serde(deserialize_with = "lenient")]
     pub periods: u64,
-    /// The number of periods in which the container was stopped.
+    /// The number of periods in which the container was paused because it had used up its CPU quota.
     #[serde(deserialize_with = "lenient")]
     pub throttled_periods: u64,
     /// The total time for which the container was paused because it had used up its CPU quota, in nanoseconds.

@@ -10,14 +10,14 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// The longest prefix that is put before a topic of samples. The broker uses it for the topics of the records that
-/// combine 30 days. Topics of samples are short enough to leave room for it.
+/// The longest prefix that is put before a topic of samples. The broker uses this prefix for records that summarize
+/// 30 days of samples. Topics of samples are kept short enough to leave room for the prefix.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length of the longest topic of a container, without the names of the producer and the container.
 const AROUND_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
 
-/// The number of digits of the id that follow a name that was cut.
+/// The number of digits of a container's id that are appended to its name if the name is truncated to fit a topic.
 const ID_DIGITS: usize = 12;
 
 /// The topics of a container's records.
@@ -59,8 +59,8 @@ impl Topics {
     }
 }
 
-/// Returns a name as one level of a topic, which is a part between two slashes. The other parts have `around` bytes. A
-/// name that is too long is cut and gets the `id`.
+/// Encodes `name` as one level of a topic (a part between two slashes). `around` is the length of the rest of the
+/// topic, in bytes. A name that is too long is truncated, and the first digits of `id` are appended.
 #[must_use]
 pub fn level(name: &str, around: usize, id: &str) -> String {
     let mut level = String::with_capacity(name.len());

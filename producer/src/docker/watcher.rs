@@ -64,19 +64,19 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The maximum pause between two attempts to connect.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The number of consecutive requests without a reply after which the whole container engine counts as hung, and not
-/// only a container.
+/// The number of consecutive requests without a reply after which the watcher assumes that the whole container engine
+/// hangs, not just one container.
 const SLOW_MAX: u32 = 3;
 
 /// How long the watcher waits for a reply before it sends requests about other containers. A container engine usually
 /// replies within milliseconds, and other containers must be measured every second.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The maximum number of requests that wait for a reply in the background, so that a busy container engine does not get
-/// more and more of them.
+/// The maximum number of requests that wait for a reply in the background. The limit keeps requests from piling up at
+/// a busy container engine.
 const ASIDE_MAX: usize = 8;
 
-/// The maximum number of characters in the reason why the container engine cannot be queried.
+/// The maximum number of characters in the message that explains why the container engine cannot be queried.
 const WHY_CHARS_MAX: usize = 300;
 
 const LIST: &str = "/containers/json?all=1";
@@ -85,7 +85,7 @@ const LIST: &str = "/containers/json?all=1";
 /// process.
 pub type Asked = std::rc::Rc<std::cell::RefCell<Vec<String>>>;
 
-/// Watches the containers of a container engine and passes on news about them.
+/// Watches the containers of a container engine, and reports their events and descriptions through a channel.
 pub struct Watcher<'a> {
     watch: &'a Watch,
     clock: &'a SharedClock,
@@ -94,11 +94,11 @@ pub struct Watcher<'a> {
     asked: Asked,
     /// The known containers, each with the state in its last description.
     described: HashMap<String, String>,
-    /// The containers about which a request failed. Each is logged once.
+    /// The ids of the containers for which a request to the container engine failed. Each container is logged once.
     passed_over: HashSet<String>,
     /// The requests that wait for a reply in the background.
     asking: JoinSet<EngineAnswer>,
-    /// The containers about which a request still waits for a reply in the background, each with the events that
+    /// The containers that have an unanswered request in the background. Each entry holds the container's events that
     /// arrived after the request was sent.
     aside: HashMap<String, Vec<Happening>>,
     /// The number of requests about containers that timed out since the last reply.
@@ -237,9 +237,9 @@ impl<'a> Watcher<'a> {
         for _ in 0..PAST_EVENTS_MAX {
             let Ok(event) = timeout(QUIET, events.next()).await else { break };
             let event = event?;
-            // The stream starts with the newest event that is already known, which is skipped. Events that arrive after
-            // this loop are not compared by time, because a container engine reports simultaneous events in any order
-            // and its clock may be set back.
+            // The stream starts with the newest event that was already handled, so that event is skipped. The times of
+            // events are compared only in this loop, because a container engine reports simultaneous events in any
+            // order and its clock may be set back.
             if Some(event.nanos()) > told {
                 self.heard_of(engine, &event).await?;
             }
@@ -384,8 +384,8 @@ impl<'a> Watcher<'a> {
         self.passed_over.retain(|id| ids.contains(id));
         // Requests about these containers still wait for a reply, so the containers do not count as removed.
         ids.extend(self.aside.keys().cloned());
-        // The list is passed on before the details of new containers, because a new container may have the name of a
-        // removed one.
+        // The list of container ids is reported before the details of new containers, because a new container may
+        // have the name of a removed container.
         self.pass_on(News::Listed(ids)).await;
         // If there are too many containers, running ones have priority over those that have ended but were not removed.
         let running = listed.iter().filter(|one| one.state == RUNNING).count();

@@ -81,13 +81,13 @@ pub struct Groups {
     pub blkio: Option<Group>,
 }
 
-/// The names of container engines' groups, or the beginnings of these names.
+/// The names, or name prefixes, of the control groups that container engines create.
 const ENGINES: [&str; 7] =
     ["docker", "libpod", "kubepods", "cri-containerd", "crio", "lxc", "garden"];
 
 impl Groups {
-    /// Finds the control groups of this process in the file tree below `root`. If a file is missing, its groups count
-    /// as missing.
+    /// Finds the control groups of this process in the file tree below `root`. If a file is missing, the groups that
+    /// it would describe are treated as absent.
     #[must_use]
     pub fn find(root: &Root) -> Self {
         let mounts = root.read("/proc/self/mountinfo").unwrap_or_default();

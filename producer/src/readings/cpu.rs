@@ -185,8 +185,8 @@ impl Machine {
         if ticks.len() < FIELDS {
             return None;
         }
-        // The sums may wrap around. In nanoseconds, those of 256 CPUs do so after two years. Only differences are used,
-        // so this costs only one sample.
+        // The sums may wrap around: in nanoseconds, the total time of 256 CPUs overflows after two years. Only
+        // differences between readings are used, so an overflow loses only one sample.
         let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
         let (whole, idle) = (sum(&ticks), sum(&[ticks[IDLE], ticks[IO_WAIT]]));
         let one_cpu = |line: &str| {

@@ -17,10 +17,9 @@ use super::{ReadError, Root};
 /// The number of bytes to read at a time. It is more than any file of a control group holds.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// The number of bytes from which a reading may be incomplete. The kernel returns such files one page at a time and
-/// ends each part after a complete line (seq_file). No line of these files is longer than half a page, so every part
-/// except the last has at least half a page. A shorter reading is therefore complete and needs no second call to find
-/// the end.
+/// A read that returns fewer bytes than this limit has reached the end of the file, so no second read is needed. The
+/// kernel returns its files one page at a time and ends each part after a complete line (seq_file). No line of these
+/// files is longer than half a page, so every part except the last is at least half a page long.
 const UNCUT_BYTES_MAX: usize = 2 << 10;
 
 /// The number of bytes after which reading stops. It is only a safeguard, because no file of a control group is longer.
@@ -42,10 +41,10 @@ impl KernelFile {
         Some(Self { path, file })
     }
 
-    /// Reads the current content into `buffer`.
+    /// Reads the current content of the file into `buffer`.
     ///
     /// # Errors
-    /// When the file is gone or does not contain text.
+    /// When the file no longer exists or does not contain text.
     pub fn read<'b>(&self, buffer: &'b mut Vec<u8>) -> Result<&'b str, ReadError> {
         let unreadable = |source| ReadError::Unreadable { path: self.path.clone(), source };
         let length = self.fill(buffer).map_err(unreadable)?;

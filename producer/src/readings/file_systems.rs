@@ -138,8 +138,8 @@ impl Space {
 }
 
 impl Disks {
-    /// Returns the mount point and the size of the file system in the producer's `disk` sample. It is the one at `/`,
-    /// or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
+    /// Returns the mount point and the size of the file system that the producer's `disk` sample describes. That is the
+    /// file system at `/`, or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
     #[must_use]
     pub fn home(&self) -> Option<(&'static str, Space)> {
         ["/", "/var"].into_iter().find_map(|point| {
@@ -173,7 +173,7 @@ impl Disks {
 }
 
 impl Choice {
-    /// Whether a mount is measured. `usually` says whether it is measured if the user includes no patterns.
+    /// Whether a mount is measured. `usually` is the default, which applies if the user gave no include patterns.
     fn takes(&self, mount: &Mount, usually: bool) -> bool {
         let is_included = if self.include.is_empty() { usually } else { mount.fits(&self.include) };
         is_included && !mount.fits(&self.exclude)
@@ -196,7 +196,8 @@ impl FileSystems {
         Self { disks, asked: BTreeMap::new() }
     }
 
-    /// Returns a sample of each file system, with its topic, except the one in the `disk` sample.
+    /// Returns the topic and a sample for each file system. The file system at `/` (or `/var`) is left out, because
+    /// the producer's `disk` sample covers it.
     ///
     /// # Errors
     /// When the kernel does not list the mounts.
@@ -232,7 +233,7 @@ impl FileSystems {
         };
         let (sender, receiver) = channel();
         let question = move || {
-            // The receiver is gone if the file system was unmounted in the meantime.
+            // Sending fails if the file system was unmounted in the meantime, because the receiver is then dropped.
             let _ = sender.send(visible(&path));
         };
         if thread::Builder::new().name("file system".to_owned()).spawn(question).is_ok() {

@@ -16,7 +16,7 @@ use crate::sample::Sample;
 
 const MEMINFO: &str = "/proc/meminfo";
 
-/// The number of bytes in a unit of `/proc/meminfo`. The file counts in KiB, although it labels them differently
+/// The number of bytes in a unit of `/proc/meminfo`. The file counts in KiB, although it writes the unit as `kB`
 /// (proc(5)).
 const MEMINFO_UNIT_BYTES: u64 = 1024;
 
@@ -60,7 +60,8 @@ impl Use {
     }
 }
 
-/// Subtracts the inactive file cache from the use, but only if it is smaller than the use, as `docker stats` does.
+/// Subtracts the inactive file cache from the memory `usage`, as `docker stats` does. Returns `usage` unchanged unless
+/// the cache is smaller than `usage`.
 #[must_use]
 pub fn without(usage: u64, inactive: Option<u64>) -> u64 {
     usage - inactive.filter(|inactive| *inactive < usage).unwrap_or(0)

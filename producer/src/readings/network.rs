@@ -72,8 +72,8 @@ impl NetworkReader {
         Ok(Some(sample(now, rates)))
     }
 
-    /// Removes the interfaces without a device. Each container adds such an interface to the machine, so the devices
-    /// are looked up only when the list of interfaces has changed.
+    /// Removes the network interfaces that have no device (network card). Each container adds such an interface to the
+    /// machine. To save time, the devices are looked up only when the list of interfaces has changed.
     fn keep_devices(&mut self, interfaces: &mut Interfaces) {
         let is_same = interfaces.len() == self.has_device.len()
             && interfaces.keys().all(|name| self.has_device.contains_key(name));

@@ -36,9 +36,10 @@ use self::segment::{SegmentWriter, frame};
 use crate::docker::roster;
 use crate::outgoing::Outgoing;
 
-/// The maximum distance between the sequence numbers in one segment (a file of the spool). It is about half of the
-/// range in which a broker recognizes repeated records. The other half is for the records that are sent and not
-/// answered while a segment is sent again from its start ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]).
+/// The maximum difference between the sequence numbers in one segment (a file of the spool). A broker detects
+/// duplicates only within a window of recent sequence numbers, and this limit is about half of that window. A restart
+/// resends a segment from its start. The other half of the window is for the records that were sent and not yet
+/// answered ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]).
 pub const SEGMENT_SPAN_MAX: u64 = 4000;
 
 /// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
@@ -46,8 +47,8 @@ pub const SEGMENT_SPAN_MAX: u64 = 4000;
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 /// The lowest size limit of a segment file, so that a small spool does not use one file per sample.
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
-/// The minimum number of segment files that a full spool is divided into, so that deleting one removes about an eighth
-/// of the samples or less.
+/// The minimum number of segment files in a full spool. Deleting one file therefore removes at most about an eighth of
+/// the samples.
 const SEGMENTS_MIN: u64 = 8;
 
 /// The lowest size limit of a spool: eight segment files of the smallest size.
@@ -101,7 +102,7 @@ struct Segment {
     sender: Arc<str>,
     first: u64,
     last: u64,
-    /// The number of records that no broker has answered for.
+    /// The number of records in this file that no broker has acknowledged or refused yet.
     waiting: u64,
     bytes: u64,
     /// Whether the records were already handed out for sending.
@@ -209,8 +210,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Adds records that were already sent to a broker. They get their own file, which is not handed out for sending
-    /// before a restart. They need not be the newest records.
+    /// Stores records that were already sent to a broker. They get their own file, which is loaded for sending only
+    /// after a restart. They may be older than other records in the spool.
     ///
     /// # Errors
     /// When the records cannot be written. None of them is then in the spool.
@@ -246,7 +247,7 @@ impl Spool {
     pub fn load_next(&mut self) -> Vec<Outgoing> {
         while let Some(at) = self.segments.iter().position(|segment| !segment.loaded) {
             if at + 1 == self.segments.len() {
-                // Later records must go into a new file, because this one is handed out for sending now.
+                // Later records must go into a new file, because the current file is now being loaded for sending.
                 self.close();
             }
             let segment = &mut self.segments[at];
@@ -271,8 +272,8 @@ impl Spool {
         Vec::new()
     }
 
-    /// Notes that a broker has answered for a record that was handed out for sending. Deletes the file that contains
-    /// the record if all records in this file are now answered.
+    /// Marks a record as answered by a broker. Deletes the file that contains the record once all records in that
+    /// file are answered.
     pub fn done(&mut self, sequence: u64) {
         let holds = |segment: &Segment| {
             segment.loaded && (segment.first..=segment.last).contains(&sequence)

@@ -32,7 +32,7 @@ impl SegmentWriter {
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let mut file = OpenOptions::new().append(true).create_new(true).open(path)?;
         if let Err(error) = file.write_all(MAGIC) {
-            // If the file were kept, each sample would leave an empty file while the disk is full.
+            // Remove the file. Otherwise each sample would leave an empty file behind while the disk is full.
             let _ = std::fs::remove_file(path);
             return Err(error);
         }

@@ -95,9 +95,9 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
     let theirs: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
     let ours: Vec<f64> =
         samples(&broker, &cpu).iter().filter_map(|sample| sample["value"].as_f64()).collect();
-    // The producer and the container engine measure different seconds. The CPU quota keeps the
-    // container's use near 10 % in every second, and even a busy machine leaves the container that
-    // much.
+    // The producer and the container engine measure during different seconds. The results are still
+    // comparable, because the CPU quota keeps the container's use near 10 % in every second. Even a
+    // busy machine gives the container these 10 %.
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
     let difference = (mean(&theirs) - mean(&ours[1..])).abs();
     assert!(difference < 4.0, "ours {ours:?}, theirs {theirs:?}");

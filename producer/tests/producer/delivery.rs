@@ -14,9 +14,9 @@ const METRICS: [&str; 4] = ["cpu", "memory", "disk", "network"];
 /// The interval at which the producers in these tests measure.
 const INTERVAL_MS: u64 = 200;
 
-/// If the times of two consecutive samples are this far apart, three samples in a row are missing,
-/// and a loss is assumed. Fewer samples may be missing because a busy machine woke the collector
-/// late.
+/// The gap between two consecutive samples from which the tests assume that samples were lost. It
+/// means that three samples in a row are missing. A smaller gap can occur when a busy machine wakes
+/// the collector late.
 const HOLE_MS: u64 = 4 * INTERVAL_MS;
 
 fn now_ms() -> u64 {
@@ -30,15 +30,16 @@ fn wait_for_each(broker: &FakeBroker, count: usize) {
     }
 }
 
-/// Waits until a sample of each metric that was measured after `ts` has arrived.
+/// Waits until the broker has, for each metric, a sample that was measured after `ts`.
 fn wait_for_after(broker: &FakeBroker, ts: u64) {
     for metric in METRICS {
         wait_until(metric, || broker.records_of(metric).pop().filter(|last| last.ts() > ts));
     }
 }
 
-/// Checks the records of `processes` producers that ran one after the other. Every sample of each
-/// producer up to its last one must be there, and none twice.
+/// Checks the records of several producer processes that ran one after the other. `processes` is
+/// their number. Each process's samples must have arrived exactly once, without a gap before its
+/// last sample.
 fn check_all_once(records: &[Stored], processes: usize) {
     let mut sequences = BTreeMap::<&str, Vec<u64>>::new();
     for record in records {
@@ -56,8 +57,8 @@ fn check_all_once(records: &[Stored], processes: usize) {
     assert_eq!(measured.len(), samples().count(), "a sample came under two sequences");
 }
 
-/// Checks that the samples of each metric are in the order of time, without a hole from the first
-/// one up to `until`.
+/// Checks that the samples of each metric are in time order, and that there is no gap between the
+/// first sample and the time `until`.
 fn check_no_hole(broker: &FakeBroker, until: u64) {
     for metric in METRICS {
         let times: Vec<u64> = broker.records_of(metric).iter().map(Stored::ts).collect();

@@ -80,8 +80,8 @@ fn each_engine_is_asked_in_a_version_that_it_takes_and_only_with_get() {
         [(docker_29(), "/v1.52/", "Docker 29.0.1"), (podman(), "/v1.41/", "Podman 4.9.3")]
             .into_iter()
             .chain([
-                // A future container engine supports no API version that the producer knows. Its
-                // oldest version is the most similar one.
+                // A future container engine supports no API version that the producer knows. The
+                // producer then uses the engine's oldest version, which is closest to those it knows.
                 (
                     json!({"Version": "40", "ApiVersion": "2.9", "MinAPIVersion": "1.70"}),
                     "/v1.70/",
@@ -102,7 +102,8 @@ fn each_engine_is_asked_in_a_version_that_it_takes_and_only_with_get() {
     }
 }
 
-/// The output of a container may contain secrets.
+/// With `--container-output=false`, the producer does not request a container's output, which may
+/// contain secrets.
 #[test]
 fn what_a_container_wrote_is_not_asked_for_where_that_is_switched_off() {
     let scene = Scene::of(podman());
@@ -165,7 +166,8 @@ fn one_that_docker_29_stops_has_not_failed_and_one_that_crashes_after_a_harmless
     tell("kill", json!({"signal": "1"}));
     scene.engine.put(ID, "web", json!({"State": exited(2)}));
     tell("die", json!({"exitCode": "2"}));
-    // A state that is measured before the event arrives does not show this failure yet.
+    // Wait for `failed` to be 1. A state sample that was measured before the `die` event arrived
+    // does not show the failure yet.
     let failed = |told: &Value| told["exit_code"] == 2 && told["failed"] == 1;
     scene.wait_for("events/docker/p1/web", failed);
     scene.wait_for("metrics/docker/p1/web/state", failed);
@@ -357,7 +359,7 @@ fn one_that_the_engine_cannot_tell_of_is_passed_over_and_others_are_watched() {
         (scene.broker.records_in("metrics/docker/p1/web/memory").len() > 3).then_some(())
     });
     scene.wait_for("metrics/docker/p1/odd/state", |_| true);
-    // The events of other containers are reported too.
+    // Although requests about one container fail, the events of the other containers are reported.
     let nanos = 4_000_000_000_000_000_000;
     scene.engine.tell(&event("die", "aaaa", nanos, &json!({"exitCode": "1"})));
     scene.engine.put(ID, "web", json!({"State": exited(3)}));
@@ -411,9 +413,9 @@ fn one_whose_image_has_lost_its_name_is_watched_on() {
     scene.wait_for("metrics/docker/p1/web/state", |_| true);
     scene.engine.stop();
     wait_for_the_loss(&producer);
-    // While the container engine is stopped, another image gets the name of the container's image.
-    // The engine then lists only the hash of the container's image. It also lists the name of a
-    // link to the container, `/tmp/alias`, before the container's own name.
+    // While the container engine is stopped, the name of the container's image is given to another
+    // image. The engine then lists the container's image only by its hash. The engine also lists
+    // `/tmp/alias`, the name of a link to the container, before the container's own name.
     scene.engine.answer(
         "/containers/json",
         json!([

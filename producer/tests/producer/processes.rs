@@ -69,7 +69,7 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut producer = Producer::start("127.0.0.1:1", folder.path());
     let collectors = producer.collectors();
-    // A suspended process cannot notice that its pipe is closed. It must end all the same.
+    // A suspended collector cannot notice that its pipe is closed. It must still end.
     send(collectors[0], Signal::SIGSTOP);
     producer.kill();
     for pid in collectors {

@@ -21,8 +21,8 @@ const FETCH_RECORDS: u64 = 500;
 type Ends = Vec<(PartitionId, Offset, Offset)>;
 type Copies = BTreeMap<(u64, PartitionId), Vec<Seen>>;
 
-/// Waits until the cluster is healthy, and reports the contents of every replica on these brokers to the oracle, which
-/// checks them.
+/// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the test
+/// oracle, which checks them.
 pub async fn audit(mut kit: Kit, brokers: Vec<u64>, waits_for: Audit) {
     while !kit.progress.is_drained() {
         say(

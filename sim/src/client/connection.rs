@@ -12,8 +12,8 @@ use tokio::time::{Duration, timeout};
 
 use super::{Kit, number_in};
 
-/// How long a client waits for an answer. A broker takes at most 5 s to answer for a record. The other 3 s are for a
-/// broker that was suspended in the meantime.
+/// How long a client waits for an answer. A broker takes at most 5 s to acknowledge or refuse a record. The other 3 s
+/// allow for a broker that is suspended in the meantime.
 pub const PATIENCE: Duration = Duration::from_secs(8);
 
 /// The maximum length of a line that a simulated client receives, in bytes.
@@ -32,12 +32,12 @@ pub struct Connection {
     pub broker: u64,
     /// How many times the broker had been started when the connection was opened.
     pub life: u32,
-    /// The connection's own number.
+    /// The number that identifies this connection within the simulation.
     pub number: u32,
 }
 
 impl Connection {
-    /// Connects to a random broker, and not to `avoid` if there is another one.
+    /// Connects to a random broker. The broker `avoid` is chosen only if no other broker is available.
     pub fn to_any(kit: &mut Kit, avoid: Option<u64>) -> Option<Self> {
         let mut brokers = kit.gates.brokers();
         if brokers.len() > 1 {
@@ -128,8 +128,9 @@ pub struct Fetched {
     pub next: Option<Offset>,
 }
 
-/// A question about the newest data. An answer that arrives soon must include every record that any client knew of
-/// before the question. A broker that waits too long for a leader replies with its own data, which may be older.
+/// A request for the newest data, with the time when it was sent. A prompt answer must include every record that any
+/// client knew of before the request. A late answer may be out of date, because a broker that waits too long for a
+/// leader replies from its own copy.
 struct Asked {
     question: u64,
     at_us: u64,
@@ -215,9 +216,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns where the partitions begin and end, as far as this broker knows, or `None` if it refuses. Reports the
-    /// ends to the oracle. A broker without a connection to the majority answers CLUSTER with its own data, so the ends
-    /// may be old but are never wrong.
+    /// Returns the start and end offsets of the partitions as this broker knows them, or `None` if it refuses. Reports
+    /// the end offsets to the test oracle. A broker that cannot reach a majority answers CLUSTER from its own data, so
+    /// the end offsets may be out of date but are never wrong.
     pub async fn ends(
         &mut self,
         kit: &Kit,
@@ -239,8 +240,8 @@ impl Connection {
         Ok(Some(ends))
     }
 
-    /// Asks for the current ends of the partitions, and reports them to the oracle. To get them, it registers a
-    /// consumer that is not persistent, because such a consumer begins at the current ends.
+    /// Reports the current end offsets of the partitions to the test oracle. To get the offsets, this function
+    /// registers a non-persistent consumer, because such a consumer begins at the current end offsets.
     pub async fn fresh_ends(&mut self, kit: &Kit) -> Result<(), Lost> {
         let question = kit.teller.ask_ends();
         let id = format!("r{}", self.number);

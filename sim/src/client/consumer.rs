@@ -22,8 +22,8 @@ pub struct Consumer {
     pub persistent: bool,
 }
 
-/// How long a consumer waits for a line. If none arrives, a persistent consumer acknowledges the received records in
-/// half of the cases.
+/// How long a consumer waits for the next line from the broker. After a timeout, a persistent consumer acknowledges the
+/// received records with a probability of one half.
 const GLANCE: Duration = Duration::from_millis(250);
 
 struct Session {

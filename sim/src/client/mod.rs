@@ -38,7 +38,7 @@ pub const KEYS: u32 = 12;
 pub enum Stage {
     /// Clients produce, consume and read.
     Load,
-    /// Producers send no new records. They only repeat records whose result they must know.
+    /// Producers send no new records. They only resend records whose result is still unknown.
     Drain,
 }
 

@@ -38,7 +38,7 @@ struct Run {
     sequence: u64,
     /// The records to send again, in order.
     again: VecDeque<Pending>,
-    /// The last record that was acknowledged. It is sent again now and then, although this is not necessary.
+    /// The last record that was acknowledged. It is sent again now and then, as a deliberate duplicate.
     last_acked: Option<Pending>,
 }
 

@@ -18,8 +18,8 @@ pub(crate) struct Calls {
     /// sent.
     packets: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, Waiting>,
-    /// The last answer to each kind of message in each group (a partition or the metadata). Some deliberate bugs repeat
-    /// it.
+    /// The last answer to each kind of message in each Raft group (a partition or the metadata). Some deliberate bugs
+    /// send this old answer again instead of a new answer.
     last_answers: BTreeMap<(u32, u32), Bytes>,
 }
 
@@ -85,8 +85,8 @@ impl Inner {
         let mut deliveries = Vec::new();
         for ((due_us, order), packet) in due {
             if self.is_stopped(self.receiver(&packet)) {
-                // The receiver is stopped. The message stays in the kernel's buffer, in its order, until the broker
-                // continues.
+                // The receiving broker is stopped (SIGSTOP). The message keeps its position in the queue until the
+                // broker continues, as it would in the kernel's buffer.
                 self.calls.packets.insert((due_us, order), packet);
                 continue;
             }

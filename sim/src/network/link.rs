@@ -11,14 +11,14 @@ pub struct Link {
     pub delay_us_min: u64,
     /// The longest delay of a message that is not late.
     pub delay_us_max: u64,
-    /// One in this number of messages is delayed by up to [`Self::late_us_max`], so that later messages can overtake
-    /// it. 0 for never.
+    /// Each message is late with a probability of 1 in `late_once_in`; 0 means never. A late message is delayed by up
+    /// to [`Self::late_us_max`], so that later messages can overtake it.
     pub late_once_in: u64,
     /// The longest delay of a late message.
     pub late_us_max: u64,
-    /// One in this number of calls or answers is lost. 0 for never.
+    /// Each call or answer is lost with a probability of 1 in `lost_once_in`; 0 means never.
     pub lost_once_in: u64,
-    /// One in this number of calls arrives twice. 0 for never.
+    /// Each call arrives twice with a probability of 1 in `doubled_once_in`; 0 means never.
     pub doubled_once_in: u64,
 }
 

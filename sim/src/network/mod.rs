@@ -130,8 +130,8 @@ impl Net {
             inner.break_streams_of(broker, now_us);
             gone
         };
-        // The broker's entry is dropped after the lock is released. It may hold streams, which lock this network when
-        // they are dropped.
+        // The broker's entry is dropped only after the lock is released. The entry may hold streams, and dropping a
+        // stream takes the same lock.
         drop(gone);
     }
 

@@ -25,8 +25,9 @@ use crate::trace::Trace;
 /// It corresponds to a window of HTTP/2 and the kernel's buffers.
 const WINDOW: usize = 32;
 
-/// How long a broker keeps a stream open while the network is cut, in microseconds. The minimum stands for a lost
-/// connection that is detected at once, the maximum for the timeout of a keepalive (10 s and 5 s more).
+/// The range of the time for which a broker keeps a stream open while the network is cut, in microseconds. The minimum
+/// simulates a lost connection that is detected at once. The maximum simulates a keepalive that times out (10 s plus
+/// 5 s).
 const PATIENCE_US: (u64, u64) = (500_000, 15_000_000);
 
 /// The open streams.
@@ -38,7 +39,7 @@ pub(crate) struct Streams {
 /// The state of one end of a stream: of the sender or of the receiver.
 struct End {
     is_here: bool,
-    /// The time at which this end of the stream learns that the other end is gone.
+    /// The time at which this end of the stream learns that the other end has closed or died.
     told_at_us: Option<u64>,
     patience_us: u64,
 }
@@ -329,7 +330,8 @@ impl Inner {
         Some(Delivery::Stream(Opened { id, to: stream.to, messages: received(messages) }))
     }
 
-    /// Tells each end that the stream is broken, once the time has come at which it can know this.
+    /// Breaks the stream for the sender or the receiver when that end detects the failure. An end detects it when the
+    /// notice from the other end arrives, or when the network has been cut for longer than its timeout.
     fn notice(&mut self, stream: &mut Stream, is_cut: bool, now_us: u64, trace: &Trace) {
         let cut_us = stream.cut_since_us.map_or(0, |since| now_us - since);
         let (from, to) = (stream.from, stream.to);

@@ -53,7 +53,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
     for _ in 0..rounds {
         for read in commands.chunks(records_a_read) {
             let mut bodies = [BodyBuilder::new(), BodyBuilder::new()];
-            // Reserve space, as a real connection does: it knows the size of the data that it has just read.
+            // Reserve space in advance. A real connection does so too, because it knows how many bytes it has read.
             bodies.iter_mut().for_each(|body| body.reserve(READ_BYTES / 2));
             for command in read {
                 let Command::Produce { topic, key, payload } = command else { continue };

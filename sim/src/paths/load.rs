@@ -1,5 +1,5 @@
-//! The records that the measurements use, similar to those of a host's containers: on a thousand topics in turn, with
-//! payloads of a hundred bytes. Also the options of the log that stores them.
+//! The test records for the measurements, and the options of the log that stores them. The records resemble the
+//! metrics of a host's containers: they cycle through a thousand topics, and their payloads have a hundred bytes.
 
 use std::fmt::Write as _;
 
@@ -19,12 +19,13 @@ const PAYLOAD_BYTES: usize = 100;
 /// The metrics of a container.
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
-/// A pattern that matches a quarter of the records. With a pattern that matches few topics, the cost would depend on
-/// the order of a hash table, which differs between builds: an index tries its topics in that order until it finds a
-/// match.
+/// A topic pattern that matches a quarter of the records. A pattern that matches few topics would give unstable costs.
+/// An index tries its topics in the order of a hash table until it finds a match, and this order differs between
+/// builds.
 pub const QUARTER: &str = "metrics/docker/+/cpu";
 
-/// The number of records in a batch. One read from a busy socket brings about ten times as many for one partition.
+/// The number of records in a batch. For comparison, one read from a busy socket returns about ten times this number
+/// of records for each partition.
 pub const BATCH_RECORDS: u64 = 100;
 
 /// Returns the default options of a log, but without preallocation. A disk in memory fills preallocated space with
@@ -65,7 +66,7 @@ pub fn payload(n: u64) -> String {
     text
 }
 
-/// Returns this number of records as PRODUCE lines.
+/// Returns the given number of records as PRODUCE lines.
 #[must_use]
 pub fn lines(records: u64) -> Bytes {
     let lines = (0..records).map(|n| format!("PRODUCE|{}|{}|{}\n", topic(n), key(n), payload(n)));

@@ -52,9 +52,9 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
     let (log, mut driver) = open(&disk, load::log_options())?;
     fill(&log, &mut driver, STORED_ROUNDS)?;
     log.close();
-    // The search is for a single topic, which is the purpose of an index. The topic is not in the first block of the
-    // log. If it were, the search would go through a hash table of topics only until it finds this one, and the cost
-    // would depend on the order of the table.
+    // The search is for a single topic, which is the purpose of an index. The chosen topic does not occur in the
+    // first block of the log. Otherwise the search would stop partway through a hash table of topics, and its cost
+    // would depend on the order of that table.
     let topic = load::topic(TOPICS - 1);
     let wanted = |name: &str| name == topic;
     for _ in 0..rounds {

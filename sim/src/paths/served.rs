@@ -11,7 +11,7 @@ use super::broker::Broker;
 use super::load::{self, QUARTER};
 use super::stream::{Again, Heard};
 
-/// The number of records that are stored to be read.
+/// The number of records that are stored before a measurement of reading begins.
 const STORED: u64 = 10_000;
 
 /// The number of records that are sent in a round.

@@ -62,8 +62,8 @@ impl<T> Histogram<T> {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Returns the smallest value of the bucket in which the count reaches `share` thousandths of all values, or 0 if
-    /// there are no values.
+    /// Returns the quantile at `share` thousandths (500 is the median), rounded down to the smallest value of its
+    /// bucket. Returns 0 if there are no values.
     fn permille(&self, share: u64) -> u64 {
         let wanted = u128::from(self.samples()) * u128::from(share);
         let mut seen = 0;

@@ -45,7 +45,7 @@ impl Access {
             if persistent { Ok(sessions.register(id, ends).await?) } else { Ok(ends) }
         };
         let id: Arc<str> = id.into();
-        // The consumer is marked as connected first, so that its positions are not deleted in the meantime.
+        // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
         let connected = persistent.then(|| sessions.connect(id.clone()));
         let positions = timeout(SETTLED_WAIT, registered).await.map_err(|_| late())??;
         Ok((Consumer { store: self.store.clone(), id, persistent: connected }, positions))
@@ -82,7 +82,7 @@ impl Consumer {
         let Store { sessions, partitions, .. } = &*self.store;
         let known = partitions.find(partition)?;
         if offset >= known.end()
-            // The client may have read the record from a broker whose copy of the log is ahead of this one.
+            // The client may have read the record from another broker, whose log is ahead of this broker's log.
             && let Err(error) = known.group().barrier(barrier::GLANCE_WAIT).await
             && offset >= known.end()
         {

@@ -106,8 +106,8 @@ impl Access {
         self.write_to(None, Record::new(topic, key, payload)).await
     }
 
-    /// Stores a record in the partition that has the newest record of the topics that `earlier` matches, so that
-    /// readers get it after those records.
+    /// Stores a record so that readers get it after the records of the topics that match `earlier`. To achieve this,
+    /// the record goes to the partition that holds the newest record of those topics.
     ///
     /// # Errors
     /// As [`Self::write`].

@@ -158,7 +158,7 @@ impl Access {
         history::lines(&self.store, patterns, from_ms)
     }
 
-    /// Returns the time steps of a chart for a period (in Unix milliseconds), at most `points`.
+    /// Divides the period `span` (in Unix milliseconds) into at most `points` time steps for a chart.
     #[must_use]
     pub fn history_grid(&self, patterns: &[Pattern], span: Range<u64>, points: u64) -> Grid {
         history::grid(&self.store, patterns, span, points)

@@ -32,8 +32,8 @@ use crate::replication::{
 };
 use crate::sessions::{Sessions, Standing};
 
-/// Checks the messages of other brokers, and passes them to the parts of this broker. The door is created before these
-/// parts. Each part is added when it starts.
+/// Checks the messages of other brokers, and dispatches them to the components of this broker. This dispatcher is
+/// created before the components. Each component is added when it starts.
 pub struct Door {
     me: BrokerId,
     faults: Arc<Faults>,
@@ -63,7 +63,7 @@ enum Copy {
 }
 
 impl Door {
-    /// Creates a door to which no part of the broker has been added yet.
+    /// Creates a dispatcher for the messages of other brokers. The components that process them are added later.
     #[must_use]
     pub fn new(me: BrokerId, faults: Arc<Faults>) -> Self {
         Self { me, faults, rooms: RwLock::default() }
@@ -106,7 +106,7 @@ impl Door {
         self.rooms.write().partitions = Some(partitions);
     }
 
-    /// Sets the sessions, which give access to the cluster's metadata, once the metadata is available.
+    /// Sets the `Sessions`, through which the cluster's metadata is read. Called once the metadata is available.
     pub fn set_sessions(&self, sessions: Arc<Sessions>) {
         self.rooms.write().sessions = Some(sessions);
     }
@@ -116,8 +116,8 @@ impl Door {
         self.rooms.write().pulse = Some(pulse);
     }
 
-    /// Returns the standing of another broker in the cluster (such as member, expected or removed), as far as this
-    /// broker knows it.
+    /// Returns the membership status of another broker (such as member, expected or removed), as far as this broker
+    /// knows it.
     fn standing(&self, broker: BrokerId, incarnation: &str) -> Standing {
         let sessions = self.rooms.read().sessions.clone();
         sessions.map_or(Standing::Undecided, |sessions| {
@@ -193,9 +193,9 @@ impl Door {
         )))
     }
 
-    /// Whether a broker that this broker's metadata does not contain belongs to the cluster. It does if `--peers` or
-    /// this broker's copy of the Raft group names it. Because both may be out of date, it also does if another broker
-    /// reports it as part of a group.
+    /// Whether `broker` belongs to the cluster although the local metadata does not list it. It belongs if `--peers` or
+    /// the local copy of the Raft group names it. Both may be out of date, so `broker` also belongs if another broker
+    /// reports it as part of a Raft group.
     fn knows(&self, broker: BrokerId, id: GroupId) -> bool {
         let (peers, pulse) = {
             let rooms = self.rooms.read();
@@ -257,8 +257,8 @@ impl Door {
                 let pulse = pulse
                     .ok_or_else(|| PeerError::Refused("this broker is starting".to_owned()))?;
                 let removed = self.standing(BrokerId(message.from), "") == Standing::Retired;
-                // The body of a status request may be the id of a consumer. The answer says whether it is connected
-                // here.
+                // The body of a status request may be the id of a consumer. The answer says whether that consumer is
+                // connected to this broker.
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
                 let sessions = self.rooms.read().sessions.clone();
                 let has_consumer = sessions.is_some_and(|known| known.is_connected(consumer));

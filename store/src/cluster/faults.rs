@@ -28,7 +28,7 @@ pub enum Fault {
     Dead,
     /// The broker and the other brokers cannot reach each other. Clients can reach it.
     Isolate,
-    /// Every message to another broker is delayed by this number of milliseconds.
+    /// Every message to another broker is delayed by the given number of milliseconds.
     Slow(u64),
 }
 

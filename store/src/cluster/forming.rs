@@ -44,7 +44,7 @@ const TELL_EVERY: Duration = Duration::from_secs(10);
 /// Why a broker cannot become part of the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The broker is already a member, but with another disk.
+    /// The cluster already has a member with this broker's number, but that member used another data directory.
     #[error(
         "broker {broker} is a member of cluster {cluster} with another --data-dir than this one, which is empty. The other brokers rely on the votes and records in that --data-dir. Restore it, or replace the broker with this one under a new number: aklight cluster replace {broker} NEW@HOST:7090, and start it with --node-id NEW"
     )]
@@ -148,7 +148,7 @@ pub async fn join(
     Ok(begin)
 }
 
-/// Returns how a new Raft group begins if these brokers have its copies. Each broker is given by its number and
+/// Returns the instruction to start a new Raft group with the given members. Each member is a broker's number and
 /// address.
 fn with(members: &[(u64, String)]) -> Begin {
     let peer = |(id, address): &(u64, String)| Peer { id: BrokerId(*id), address: address.clone() };
@@ -205,12 +205,12 @@ impl Joiner<'_> {
         }
     }
 
-    /// Checks whether this broker was removed while it was down. If another broker reports the removal, this broker
-    /// stores it for its next start. If no broker answers, this broker continues, because the others would refuse its
-    /// messages anyway.
+    /// Asks the other brokers whether this broker was removed from the cluster while it was down. If so, the removal is
+    /// stored on disk for the next start. If no broker answers, this broker continues. That is safe, because the other
+    /// brokers refuse the messages of a removed broker.
     async fn is_wanted_still(&self, cluster: &str) -> Result<(), JoinError> {
         let Asked { answers, .. } = self.ask_all().await;
-        // Note the members' addresses. Brokers that joined in the meantime may be leaders now.
+        // Store the members' addresses. A broker that joined while this broker was down may be a leader now.
         for (_, answer) in answers.iter().filter(|(_, answer)| answer.cluster == cluster) {
             answer.tell(self.peers);
         }
@@ -258,7 +258,8 @@ impl Joiner<'_> {
                 let taken = asked.ok().filter(|answer| answer.standing == Standing::Member);
                 let Some(answer) = taken else { return Ok(None) };
                 self.dir.set_cluster(&cluster, Vec::new())?;
-                // This answer is newer than the first one, so it also names brokers that joined in between.
+                // Take the members' addresses from this second answer, because it also names brokers that joined
+                // after the first answer.
                 answer.tell(self.peers);
                 let name = short_name(&cluster);
                 self.events.info("join", format!("joined cluster {name} as broker {broker}"));
@@ -316,7 +317,8 @@ impl Joiner<'_> {
             while let Err(error) =
                 self.peers.call(id, GroupId::Metadata, Kind::Form, body.clone(), ANSWER_WAIT).await
             {
-                // If another broker knows this one as a member, all of them have already received the cluster's id.
+                // If another broker already reports this broker as a member, every broker has received the
+                // cluster's id.
                 let asked = self.ask_all().await;
                 if asked.answers.iter().any(|(_, answer)| answer.has_member(&cluster)) {
                     return with(&form.founders);

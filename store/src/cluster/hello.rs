@@ -40,7 +40,7 @@ pub(super) struct HelloAnswer {
     pub(super) cluster: String,
     incarnation: String,
     /// A random id that the broker creates at each start. Empty if the broker's release is older than 0.1.0, and in
-    /// answers to strangers (see [`Self::hide`]).
+    /// answers to brokers outside the cluster (see [`Self::hide`]).
     #[serde(default)]
     pub(super) process: String,
     pub(super) founders: Vec<(u64, String)>,
@@ -51,8 +51,8 @@ pub(super) struct HelloAnswer {
     pub(super) brokers: Vec<(u64, String)>,
 }
 
-/// The value of `counted_on` in answers from releases that do not send this field. It keeps a removed broker from
-/// leaving too early.
+/// The default of `counted_on` for answers from releases that do not send this field. The default is true, so that a
+/// removed broker does not shut down while its vote may still be needed.
 const fn yes() -> bool {
     true
 }
@@ -70,7 +70,8 @@ pub(super) type Wish = (Form, oneshot::Sender<Result<(), String>>);
 pub(super) struct Known {
     /// The cluster to which this broker belongs; empty if it belongs to none.
     pub(super) cluster: String,
-    /// The sessions, which give access to the list of members. `None` until the metadata is available.
+    /// The component through which the list of members is read from the metadata. `None` until the metadata is
+    /// available.
     pub(super) sessions: Option<Arc<Sessions>>,
     /// The last status that each broker reported.
     pub(super) pulse: Option<Arc<Pulse>>,
@@ -85,7 +86,7 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// Requests to form a cluster are sent to `wishes`.
+    /// Creates the handler for joining brokers. It forwards requests to form a cluster to the channel `wishes`.
     pub(super) fn new(
         incarnation: String,
         process: String,
@@ -95,7 +96,7 @@ impl Joining {
         Self { incarnation, process, founders, wishes }
     }
 
-    /// Answers a Hello message (a question who this broker is) or a Form message (a request to form a cluster).
+    /// Answers a Hello message, which asks who this broker is, or a Form message, which asks it to form a cluster.
     pub(super) async fn answer(
         &self,
         known: Known,
@@ -152,7 +153,7 @@ impl Joining {
             process: self.process.clone(),
             founders: self.founders.clone(),
             standing,
-            // As long as no leader of a Raft group has reported its voters, a removed broker may still have a vote.
+            // A removed broker may still have a vote in a Raft group until the group's leader has reported its voters.
             counted_on: standing != Standing::Retired
                 || pulse.is_none_or(|pulse| pulse.counts_on(from)),
             brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
@@ -166,8 +167,8 @@ impl Joining {
 }
 
 impl HelloAnswer {
-    /// Removes everything that would let a stranger pass for a member. The founders are kept until there is a cluster,
-    /// because brokers that are about to form one compare them.
+    /// Removes everything from the answer that would let an outsider impersonate a member. The list of founding brokers
+    /// stays until a cluster exists, because brokers that are about to form a cluster compare their lists.
     fn hide(&mut self) {
         self.incarnation.clear();
         self.process.clear();
@@ -196,9 +197,9 @@ impl HelloAnswer {
     }
 }
 
-/// Whether another broker says that this one was removed and is no longer needed.
+/// Asks the other brokers whether this broker was removed from the cluster and its vote is no longer needed.
 ///
-/// The answers also update the addresses of the members. A broker that waits for the metadata depends on that: the
+/// The answers also update the addresses of the members. A broker that waits for the metadata needs this update: the
 /// leader may have joined after this broker last asked, and messages of an unknown leader are refused.
 pub async fn was_let_go(peers: &Peers, incarnation: &str) -> bool {
     let incarnation = incarnation.to_owned();

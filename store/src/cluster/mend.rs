@@ -29,12 +29,12 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two rounds of requests for lost entries.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The number of bytes of entries that are fetched before they are written into the log. Each write reads the whole log
-/// and rewrites every damaged segment, so one write repairs many damaged places.
+/// The number of bytes of entries that are fetched before they are written into the damaged log. Each write reads the
+/// whole log and rewrites every damaged segment, so it should repair many damaged ranges at once.
 const FETCH_BYTES: usize = 32 << 20;
 
-/// The maximum number of damaged places that one write repairs. Without this limit, a disk with thousands of them would
-/// stay as it is until the entries for all of them were fetched.
+/// The maximum number of damaged ranges of a log that one write repairs. Without this limit, a log with thousands of
+/// damaged ranges would get no repair until the entries for all ranges were fetched.
 const HOLES_MAX: usize = 1000;
 
 /// How often a broker that cannot repair its log reports what it waits for.
@@ -59,14 +59,14 @@ impl Mender<'_> {
     /// When this broker's own disk fails.
     pub async fn mend(&self, id: GroupId, dir: &Path) -> Result<(), MendError> {
         let mut told_at: Option<Instant> = None;
-        // How many entries before the first damaged place are fetched, to find where this log and that of the other
-        // broker diverge.
+        // The number of entries to fetch from before the first damaged range. They show where this log and the other
+        // broker's log diverge.
         let mut in_front = 1;
-        // The last fetched entries that repaired nothing, and the reason. If the same entries are fetched again, they
-        // are not tried again, because each attempt reads the whole log.
+        // The entries of the last failed repair, and the reason for the failure. The repair is not repeated with
+        // identical entries, because each attempt reads the whole log.
         let mut useless = None;
-        // Finds the damaged places, for which the whole log is read. This is repeated after an attempt to repair them,
-        // but not for every request to the other brokers.
+        // Find the damaged ranges. This reads the whole log, so it is repeated only after an attempt to repair them,
+        // and not for every request to the other brokers.
         let mut lacking = self.write(dir, Vec::new()).await?;
         while !lacking.left.is_empty() {
             let why = match self.fetch(id, &lacking, in_front).await {
@@ -148,9 +148,9 @@ impl Mender<'_> {
         })
     }
 
-    /// Returns the lost entries of the first damaged places of the log, for each place from a broker that has all of
-    /// them. If no broker has all lost entries of the very first place, returns those that exist. They may show that
-    /// other entries have replaced the ones in this log.
+    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that has all
+    /// of its entries. If no broker has all entries of the very first range, returns the entries that are available.
+    /// These may show that the entries in this log have been replaced by other entries.
     async fn fetch(
         &self,
         id: GroupId,
@@ -159,8 +159,8 @@ impl Mender<'_> {
     ) -> Result<Vec<Filling>, String> {
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         let mut why = "no other broker is known".to_owned();
-        // A broker that does not reply is asked once, not again for each damaged place, because each request waits for
-        // a reply.
+        // The brokers that did not reply. They are not asked again for the next damaged range, because each request
+        // would wait for its timeout.
         let mut silent = BTreeSet::new();
         for hole in lacking.left.iter().take(HOLES_MAX) {
             let in_front = if fetched.is_empty() { in_front } else { 1 };
@@ -211,7 +211,7 @@ impl Mender<'_> {
         }
     }
 
-    /// Returns the lost entries, as far as another broker has them. If it has none of them, returns earlier entries.
+    /// Fetches as many of the lost entries as the broker `peer` has. If it has none of them, returns earlier entries.
     async fn fetch_from(
         &self,
         peer: BrokerId,
@@ -251,8 +251,8 @@ impl Mender<'_> {
             }
             let body = to_json(&EntriesWanted { from: next, to: wanted.end() })?;
             let answer = match self.peers.call(peer, id, Kind::Entries, body, ANSWER_WAIT).await {
-                // All lost entries are here. The entry after them was also requested. It may be damaged on that broker,
-                // and is not needed.
+                // All lost entries have arrived, so the error concerns only the entry after them. That entry may be
+                // damaged on the other broker, and is not needed.
                 Err(_) if wanted.has_all(&batches) => return Ok(batches),
                 answer => answer?,
             };
@@ -294,15 +294,15 @@ impl Mender<'_> {
 
 /// The result of an attempt to repair a log with fetched entries.
 enum Filled {
-    /// At least one damaged place was repaired.
+    /// At least one damaged range of the log was repaired.
     Some,
-    /// The two logs diverge at an earlier entry, so entries from further before the damaged place are needed.
+    /// This log and the other broker's log diverge before the fetched entries, so earlier entries must be fetched too.
     AskFurtherInFront,
     /// Nothing was repaired, for this reason.
     None(String),
 }
 
-/// The lost entries that this broker requests from another one to repair a damaged place in its log.
+/// The lost entries that this broker requests from another broker to repair one damaged range of its log.
 struct Wanted<'a> {
     hole: &'a Damage,
     /// Set if the lost entries were at the end of the log. A later leader may have replaced such entries with others.
@@ -339,7 +339,7 @@ impl Wanted<'_> {
     }
 }
 
-/// The entries that repair one damaged place of a log, and the broker that sent them.
+/// The entries that repair one damaged range of a log, and the broker that sent them.
 struct Filling {
     hole: Damage,
     from: BrokerId,

@@ -121,7 +121,7 @@ pub struct Seen {
     pub since: Instant,
     /// The status.
     pub status: BrokerStatus,
-    /// The monotonic time of this machine when the broker read its clock.
+    /// The time on this machine's monotonic clock at which the other broker read the clock value in its status.
     monotonic_us: u64,
 }
 
@@ -204,7 +204,8 @@ impl Pulse {
         newest_leader(own.unwrap_or_default(), told.filter(|told| told.group == id.number()))
     }
 
-    /// Returns whether another broker reports that this one was removed. This broker may be the last to learn it.
+    /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
+    /// the last to learn of its removal.
     #[must_use]
     pub fn says_removed(&self) -> bool {
         self.seen.lock().values().any(|seen| seen.status.removed)
@@ -218,8 +219,8 @@ impl Pulse {
         groups.any(|group| group.voters.contains(&broker.0) || group.learners.contains(&broker.0))
     }
 
-    /// Returns whether a broker votes, or may vote, in some Raft group. It may vote in a group that has no known
-    /// leader.
+    /// Returns whether a broker may be a voter in some Raft group. If a group has no known leader, every broker counts
+    /// as a possible voter.
     #[must_use]
     pub fn counts_on(&self, broker: BrokerId) -> bool {
         let groups = self.own().groups.into_iter().map(|own| own.group);
@@ -302,9 +303,9 @@ impl Pulse {
     }
 }
 
-/// Returns a Raft group's status as reported by the leader with the newest term. A former leader that was cut off may
-/// still report that it leads. Returns `own` if no other broker reports that it leads in a term as new as that of
-/// `own`.
+/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared because a
+/// former leader that was cut off may still claim to lead. Returns `own`, this broker's view, if no other broker claims
+/// to lead in the term of `own` or a newer term.
 pub(crate) fn newest_leader(
     own: GroupStatus,
     told: impl Iterator<Item = GroupStatus>,

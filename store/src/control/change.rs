@@ -29,14 +29,15 @@ use crate::store::Store;
 /// steps that `keeper` makes once a second.
 const DONE_WAIT: Duration = Duration::from_secs(15);
 
-/// How long a request waits until this broker has the newest metadata, on which the decision is based.
+/// How long a request to change the cluster waits for this broker to have the newest metadata. The broker needs that
+/// metadata to decide whether the change is safe.
 const BARRIER_WAIT: Duration = Duration::from_secs(5);
 
 /// How long to wait for another broker's reply.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
-/// How long to wait until the chosen broker leads, before this is requested again. A request fails if another broker
-/// has become the leader in the meantime, or if the chosen broker does not have all entries yet.
+/// How long to wait for the chosen broker to become the leader before the transfer is requested again. A request fails
+/// if another broker has become the leader in the meantime, or if the chosen broker does not have all entries yet.
 const MOVE_WAIT: Duration = Duration::from_secs(3);
 
 /// Pause between two checks whether a change is complete.
@@ -68,7 +69,8 @@ pub enum Change {
         /// The new broker's address for other brokers, as `HOST:PORT`.
         peer: String,
     },
-    /// Make a broker the leader of a Raft group (a partition or the metadata), now and whenever it can lead.
+    /// Make a broker the leader of a Raft group (a partition or the metadata). It also becomes the preferred leader,
+    /// which gets the leadership back whenever it can lead.
     TransferLeader {
         /// The name of the Raft group: `metadata`, or `partition` and its number.
         group: String,
@@ -188,10 +190,11 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
     Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
 }
 
-/// Makes a broker the leader of a Raft group, now and whenever it can lead.
+/// Makes a broker the leader of a Raft group. It also becomes the preferred leader, which gets the leadership back
+/// whenever it can lead.
 ///
 /// # Errors
-/// When the broker cannot be the group's leader, or does not become it in time.
+/// When the broker cannot be the group's leader, or does not become the leader in time.
 async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResult {
     let id = group_named(store, group)?;
     look(store).await?;

@@ -29,7 +29,8 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
             "the consumer '{id}' is connected: stop it first"
         )));
     }
-    // This comes last, because a refused request must not prevent a return to the previous release.
+    // The format level is raised only after all checks have passed. Raising it prevents a downgrade to the previous
+    // release, and a refused request must not have this effect.
     raise(store, LEVEL_FORGET).await?;
     delete(store, id).await
 }
@@ -39,8 +40,9 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
-/// Records which consumers are connected, and deletes the positions of expired ones, until the broker stops. Only the
-/// metadata's leader deletes. Every broker measures the grace periods, so that an election does not restart them.
+/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker stops. Only
+/// the leader of the metadata deletes positions. But every broker times the grace period that an expired consumer has
+/// to reconnect, so that the election of a new leader does not restart this period.
 pub async fn expire_consumers(store: Arc<Store>) {
     let (sessions, mut overdue) = (&store.sessions, Overdue::default());
     let expiry = sessions.expiry();
@@ -49,7 +51,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
             let consumers = sessions.overdue();
-            // Without a majority no consumer can register, so the grace periods do not advance.
+            // Without a majority of brokers, no consumer can reconnect. So this time does not count toward the grace
+            // period before a consumer's positions are deleted.
             if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
                 continue;
             }
@@ -66,9 +69,11 @@ pub async fn expire_consumers(store: Arc<Store>) {
 
 async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
     for (id, heard_us) in expired {
-        // If the cluster cannot write the command yet, the remaining consumers need not be tried.
+        // If the format level cannot be raised yet, no positions can be deleted, so all remaining consumers are
+        // skipped.
         raise(store, LEVEL_FORGET).await?;
-        // The time is compared last, because the consumer may come back while other brokers are asked.
+        // The time at which the consumer was last seen is checked last, because the consumer may reconnect while
+        // `is_connected` asks the other brokers.
         if !is_connected(store, &id).await
             && store.sessions.metadata().heard_us(&id) == Some(heard_us)
         {

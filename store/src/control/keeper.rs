@@ -28,12 +28,12 @@ pub const VOTERS_MAX: usize = 5;
 /// Pause between two checks of the Raft groups that this broker leads.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// How long a broker that was away must have replied again before leadership is handed to it. It catches up in this
-/// time.
+/// How long a broker must have been reachable again after an outage before it is made a leader. The broker catches up
+/// during this time.
 const BACK_FOR: Duration = Duration::from_secs(5);
 
-/// How long a broker runs at least before it restarts itself because a log accepts no more writes. A disk that fails
-/// again and again must not keep the broker from serving reads.
+/// The minimum time that a broker runs before it restarts itself because a log accepts no more writes. Otherwise a disk
+/// that fails again and again would cause constant restarts, and the broker could not serve reads.
 const RENEW_EVERY: Duration = Duration::from_secs(15);
 
 /// Pause between two attempts to hand the leadership of the same Raft group to another broker.
@@ -43,8 +43,8 @@ const MOVE_EVERY: Duration = Duration::from_secs(10);
 /// second of writes.
 const BEHIND_MAX: u64 = 64;
 
-/// Moves copies and leaders of Raft groups to the right brokers until this broker stops. `own` is what this broker
-/// announces about itself.
+/// Moves the replicas and leaders of Raft groups to the brokers that should have them, until this broker stops. `own`
+/// is the information that this broker publishes about itself in the metadata.
 pub async fn keep(store: Arc<Store>, data_dir: Arc<DataDir>, own: BrokerInfo) {
     let stopping = store.stopping.clone();
     for group in groups(&store) {
@@ -123,9 +123,9 @@ impl Keeper {
         }
     }
 
-    /// Restarts this broker if that can repair its copy of a Raft group's log. This is so if the copy is damaged or
-    /// accepts no more writes (because the disk was full when an entry came), and other brokers have the missing
-    /// entries.
+    /// Restarts this broker if a restart can repair its copy of a Raft group's log. A restart helps if the copy is
+    /// damaged or accepts no more writes (because the disk was full when an entry came), and other brokers have the
+    /// missing entries.
     fn renew_if_broken(&self, group: &Group) {
         let store = &self.store;
         if store.ending.borrow().is_some() {
@@ -219,8 +219,8 @@ impl Keeper {
             Step::Vote(voters) => group.set_voters(voters).await,
             Step::Forget(learners) => group.remove_learners(learners).await,
             Step::HandOver => {
-                // Each failed attempt to hand over the leadership costs an election. So attempts are rare, and only
-                // made with a broker that can take over.
+                // Each failed attempt to hand over the leadership causes an election. So attempts are rare, and the
+                // leadership is offered only to a broker that is able to take over.
                 let pulse = &self.store.pulse;
                 let can = |heir: &&BrokerId| {
                     wanted.contains(heir)
@@ -240,8 +240,8 @@ impl Keeper {
         }
     }
 
-    /// Returns whether the leadership of a Raft group may be handed to another broker now. If so, it may not be handed
-    /// over again for `MOVE_EVERY`.
+    /// Returns whether the leadership of a Raft group may be handed to another broker now. After returning true for a
+    /// group, this function returns false for that group until `MOVE_EVERY` has passed.
     fn may_move(&mut self, id: GroupId) -> bool {
         let now = Instant::now();
         let moved = self.moved.get(&id).is_some_and(|at| now.duration_since(*at) < MOVE_EVERY);

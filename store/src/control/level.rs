@@ -55,8 +55,7 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
         }
     }
     store.sessions.write(&MetaCommand::Raise { level }).await?;
-    // Write the new format level to a checkpoint, where an older release finds it if a broker is taken back to that
-    // release.
+    // Write the new format level to a checkpoint. If a broker is downgraded, the older release finds the level there.
     store.sessions.group().checkpoint_soon();
     store
         .events
@@ -64,8 +63,8 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the first of these brokers that cannot read a format level, or has not reported which level it reads. Also
-/// returns the level that it reads, if it has reported one.
+/// Returns the first of the given brokers that cannot read a format level, or has not reported its level. Also returns
+/// the highest level that the returned broker can read, if it has reported one.
 fn first_that_cannot_read(
     level: u32,
     members: impl Iterator<Item = BrokerId>,

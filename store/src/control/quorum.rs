@@ -1,12 +1,12 @@
 //! Checks whether a cluster can continue without one of its brokers.
 //!
-//! Every Raft group needs two majorities of live brokers. The first is a majority of the present voters, because they
-//! have to agree to the removal. The second is a majority of the voters after the removal. It must consist of brokers
-//! that vote already, because a broker that has not caught up yet lacks entries that a majority must have. A broker
-//! that was removed a moment ago may still vote, but it is not counted, because it will soon stop.
+//! Every Raft group needs two majorities of live brokers. The first is a majority of the present voters, because
+//! they have to agree to the removal. The second is a majority of the voters after the removal. It must consist of
+//! brokers that vote already, because a broker that has not caught up yet lacks entries that a majority must have.
+//! A broker that was removed a moment ago may still vote, but it is not counted, because it will soon stop.
 //!
-//! The check requests a new status from all brokers. In their last reports, a broker that has just died would still be
-//! alive.
+//! The check requests a new status from all brokers, because the statuses that were reported earlier would still
+//! show a broker that has just died as alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -92,8 +92,8 @@ enum Doubt {
     Outvoted(String),
 }
 
-/// Checks whether a Raft group can continue without a broker. `left` are the brokers that stay, and `there` are those
-/// that reply.
+/// Checks whether a Raft group can continue after the broker `without` is removed. `left` are the brokers that
+/// remain in the cluster, and `there` are the brokers that replied to the status request.
 fn goes_on(
     id: GroupId,
     group: &GroupStatus,

@@ -19,7 +19,8 @@ pub fn obstacles(store: &Store) -> Vec<String> {
         Some(format!("partition {}: {why}", partition.id))
     });
     let mut obstacles: Vec<_> = partitions.collect();
-    // A leader keeps its role when its followers are gone, so the live voters are counted.
+    // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
+    // voters must be alive.
     let is_deserted = store.pulse.own().groups.iter().any(|group| {
         let alive = group.voters.iter().filter(|id| store.pulse.is_alive(BrokerId(**id)));
         !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()

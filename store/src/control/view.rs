@@ -22,7 +22,7 @@ pub struct ClusterView {
     pub cluster: String,
     /// The broker that replied.
     pub answered_by: u64,
-    /// That broker's version.
+    /// The version of the broker that replied.
     pub version: &'static str,
     /// The brokers by number, including those that are expected to join.
     pub brokers: Vec<BrokerView>,
@@ -47,7 +47,7 @@ pub struct BrokerView {
     pub voter: bool,
     /// The size of the broker's records on disk in bytes, if the broker has reported it.
     pub disk_bytes: Option<u64>,
-    /// The fault that was set on purpose, if the broker replies.
+    /// The fault that was injected into the broker, if there is one and the broker replies.
     pub fault: Option<String>,
 }
 
@@ -125,8 +125,9 @@ pub fn partitions(store: &Store) -> Vec<PartitionView> {
     store.partitions.iter().map(view).collect()
 }
 
-/// Returns the partitions. If a partition's leader did not reply, the partition is returned without a leader, and its
-/// end is only what this broker knows. The true end may be higher.
+/// Returns the partitions, after asking each partition's leader how far it is committed. If a leader does not
+/// reply, its partition is returned without a leader, and with the end offset that this broker knows. The true
+/// end offset may be higher.
 pub async fn partitions_led(store: &Store) -> Vec<PartitionView> {
     let known = barrier::caught_up(&store.partitions, barrier::GLANCE_WAIT).await;
     let mut partitions = partitions(store);

@@ -35,16 +35,16 @@ const LOOK: Duration = Duration::from_secs(60);
 /// The longest time between two 30-day rollups of the same topic.
 const EVERY_MS: u64 = 6 * HOUR_MS;
 
-/// How much of the time before the previous 30-day rollup is read again for a new one, in milliseconds. Samples of that
-/// time may have come in after the previous rollup was written, because a producer keeps them while it cannot reach a
-/// broker.
+/// How far a new 30-day rollup reads back before the time of the previous one, in milliseconds. Older samples may
+/// have arrived after the previous rollup was written, because a producer buffers its samples while it cannot
+/// reach a broker.
 const LATE_MS: u64 = 24 * HOUR_MS;
 
 /// The maximum number of topics that are read at once. Their new records take some 3 MB of memory.
 const TOGETHER: usize = 128;
 
-/// When the new 30-day rollups have this many bytes, they are stored before more are added. One read of a client's
-/// connection also returns at most this many bytes of records.
+/// The size in bytes at which the collected 30-day rollups are stored, before more are collected. The same limit
+/// applies to the records that one read of a client's connection returns.
 const STORED_BYTES: usize = 256 << 10;
 
 /// Writes 30-day rollups of all topics below `metrics/` until the broker stops.
@@ -125,7 +125,7 @@ async fn write(
     let mut bytes = 0;
     for (topic, payload) in records {
         let record = Record::new(&topic, topic.as_bytes(), &payload);
-        // If the partition has no room for one more topic, this one gets no 30-day rollup.
+        // If the partition has reached its limit of topics, a rollup with a new topic is skipped.
         if writer.add(&record).is_ok() {
             bytes += payload.len();
         }
@@ -153,7 +153,7 @@ fn read(
     let parts = read_hours(store, &topics, span)?;
     let renewed = |topic: &str, older: Option<Month>| {
         let name = format!("{}{topic}", MONTHS.prefix);
-        // The longest topic names leave no room for the prefix, and get no 30-day rollup.
+        // If the topic name becomes too long with the rollup prefix, the topic gets no 30-day rollup.
         check_topic(name.as_bytes()).ok()?;
         let mut month = Month::new(span.end);
         older.iter().for_each(|older| month.add_older(older));
@@ -200,8 +200,9 @@ fn read_hours(
         parts.extend(samples);
         return Ok(parts);
     }
-    // These topics have no shorter rollups, and their samples are stored among all other records, which were too many
-    // to read at once. So each hour is read separately, with the same limit.
+    // The topics in `own` have no one-minute or five-minute rollups. Their samples are stored among all other
+    // records, and reading the whole period exceeded the limit on bytes. So each hour is read separately, and the
+    // limit applies to each hour.
     let hours = (span.end - span.start) / HOUR_MS;
     for begin in (0..hours).map(|hour| span.start + hour * HOUR_MS) {
         let end = begin + HOUR_MS;

@@ -1,9 +1,9 @@
 //! Reads the values of topics over a period of time for charts, reduced to steps of equal length.
 //!
-//! A period of up to a quarter of an hour is read from the samples. A longer period is read from rollups. A rollup is a
-//! record that summarizes the samples of some time. It has the field `value`, and for disk and network also a field for
-//! each direction. The period is divided into steps. Of the rollups whose values cover no more time than a step, those
-//! whose values cover the most are read first:
+//! A period of up to a quarter of an hour is read from the samples. A longer period is read from rollups. A rollup
+//! is a record that summarizes the samples of an interval. It has the field `value`, and for disk and network also
+//! a field for each direction. The period is divided into steps. The coarsest kind of rollup whose interval is not
+//! longer than a step is read first:
 //!
 //! | records | one record holds | read if |
 //! |---|---|---|
@@ -11,12 +11,12 @@
 //! | `rollup/5m/…` | five minutes | a step is five minutes or longer |
 //! | `rollup/1m/…` | a minute | the period is longer than a quarter of an hour |
 //!
-//! The length of a step is a multiple of the time that one value of these rollups covers (an hour, five minutes or a
-//! minute), and a step begins where such a value begins. Values that are missing in these rollups are read from the
-//! next shorter ones, and finally from the samples. A topic without rollups is read from its samples.
+//! The length of a step is a multiple of that kind's interval (an hour, five minutes or a minute), and a step
+//! begins where an interval begins. Values that are missing in these rollups are read from the next finer kind, and
+//! finally from the samples. A topic without rollups is read from its samples.
 //!
-//! All records of a kind are read if they take no more than `Kind::read_bytes_max`. Otherwise this number of bytes is
-//! divided among the steps, and only the first records of each step are read (`"source": "sampled"`). A short event may
+//! All records of a kind are read if they take no more than `Kind::read_bytes_max`. Otherwise that limit is divided
+//! among the steps, and only the first records of each step are read (`"source": "sampled"`). A short event may
 //! then be missing.
 
 mod keeper;
@@ -45,7 +45,7 @@ pub use series::{Grid, Series};
 /// A kind of records that values are read from: the samples themselves, or one of the rollups (summaries) of them.
 #[derive(Debug, Clone, Copy)]
 struct Kind {
-    /// The prefix that the topics of this kind have before the topic of the samples.
+    /// The prefix of this kind's topic names. It is followed by the topic name of the samples.
     prefix: &'static str,
     /// The name of this kind in replies to clients.
     source: &'static str,
@@ -62,7 +62,8 @@ const MINUTE_MS: u64 = 60_000;
 /// An hour in milliseconds.
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// One record holds the hours of 30 days, so only the newest record of each topic is read.
+/// The 30-day rollups. One record holds the hourly values of 30 days, so only the newest record of each topic is
+/// read.
 const MONTHS: Kind =
     Kind { prefix: "rollup/30d/", source: "rollup/30d", ms: HOUR_MS, read_bytes_max: usize::MAX };
 const FIVES: Kind = Kind {
@@ -78,23 +79,23 @@ const SAMPLES: Kind = Kind { prefix: "", source: "samples", ms: 0, read_bytes_ma
 /// The longest period that is read from samples alone.
 const SAMPLES_MS_MAX: u64 = 15 * MINUTE_MS;
 
-/// How long after the end of its period a rollup may arrive, and how far clocks may differ. Until the rollup has
-/// arrived, the records that it is made of are read.
+/// The time, in milliseconds, that is allowed for the late arrival of a rollup after the end of its period, and for
+/// differences between clocks. Until a rollup has arrived, the records that it summarizes are read instead.
 const TAIL_MS: u64 = 3 * MINUTE_MS;
 
-/// How long after its measurement a value may come in and still be found, in milliseconds. A producer keeps values
-/// while no broker answers.
+/// The maximum delay, in milliseconds, between the measurement of a value and its arrival at a broker, up to which
+/// a query still finds the value. A producer buffers values while no broker answers.
 const LATE_MS: u64 = 10 * MINUTE_MS;
 
-/// Divides a period of time into at most `points` steps. The length of a step is a whole multiple of the time that one
-/// value of the rollups to be read covers.
+/// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. The length of a
+/// step is a whole multiple of that rollup's interval (the time that one of its values covers).
 #[must_use]
 pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) -> Grid {
     let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
     let long_ms = span.end - span.start;
     let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // If most of a short period is still in the log, short steps of that part show more than hourly steps of the whole
-    // period.
+    // Use hourly steps if retention has deleted more than half of the period, or any part of a period of a day or
+    // more. Otherwise short steps over the remaining records show more than hourly steps over the whole period.
     if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
         return grid(MONTHS.ms);
     }
@@ -123,8 +124,8 @@ fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
 #[must_use]
 pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
     let of_samples = newest(&store.partitions, patterns);
-    // 30-day rollups are still written for topics that get no more samples. They are needed only for a time that the
-    // log no longer holds.
+    // 30-day rollups are still written for topics that get no more samples. So these rollups are counted only if
+    // retention has deleted records from after `from_ms`.
     let is_past = from_ms < deleted_until_ms(store, patterns);
     let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
     let of_months = newest(&store.partitions, &months);
@@ -239,8 +240,8 @@ impl Reading<'_> {
                 let end = ts.saturating_add(MONTHS.ms);
                 match told.last_entry() {
                     _ if !has_value => {}
-                    // This is the first hour with a value. The rollup also covers the time before it, in which there
-                    // were no values, so that time is not searched in other records.
+                    // This is the first hour with a value. The rollup also covers the earlier hours, which had no
+                    // values. They are marked as covered too, so that they are not looked up in other kinds of records.
                     None => drop(told.insert(by_our_clock(month.begin()).min(ts), end)),
                     Some(mut last) if *last.get() == ts => *last.get_mut() = end,
                     Some(_) => drop(told.insert(ts, end)),
@@ -326,9 +327,9 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Reads a shorter kind of rollup for the times at which the longer rollups that were read before have no values.
-    /// Such times may be before the first rollup, after the last one, and between rollups where the producer was
-    /// started or stopped.
+    /// Fills the gaps that coarser rollups have left in `part` with values from the finer rollups of `kind`. A gap may
+    /// lie before the first rollup, after the last one, or between two rollups if the producer was started or stopped
+    /// there.
     fn read_gaps(&self, kind: Kind, part: &mut Part) -> Result<(), StoreError> {
         let Grid { from_ms, to_ms, .. } = self.question.grid;
         let latest = self.latest(kind);

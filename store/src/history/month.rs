@@ -50,7 +50,7 @@ impl Month {
         self.until.saturating_sub(HOURS as u64 * HOUR_MS)
     }
 
-    /// Returns the index and the begin of each hour.
+    /// Returns the index and the start time of each hour.
     pub(super) fn hours(&self) -> impl Iterator<Item = (usize, u64)> + use<> {
         let count = self.hours.values().map(Vec::len).max().unwrap_or_default();
         let ts = self.ts;

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-/// The name that replies give as the source of lines for which only a part of the records was read.
+/// The value of `source` in a reply if only a part of the records was read for a chart's line.
 pub(super) const SAMPLED: &str = "sampled";
 
 /// The steps of equal length into which a period of time is divided.
@@ -49,7 +49,8 @@ pub struct Series {
 }
 
 impl Grid {
-    /// Creates at most `points` steps. The length and the begin of each step are multiples of `unit_ms`.
+    /// Divides `span` into at most `points` steps. The length and the start time of each step are multiples of
+    /// `unit_ms`.
     pub(super) fn new(span: Range<u64>, points: u64, unit_ms: u64) -> Self {
         let from_ms = span.start - span.start % unit_ms;
         let step_ms = (span.end - from_ms).div_ceil(points).next_multiple_of(unit_ms);
@@ -164,8 +165,8 @@ impl Series {
         })
     }
 
-    /// Adds further values of the same lines. If they were read from only a part of the records, this is also noted for
-    /// the whole series.
+    /// Merges the values of `further` into this series. If `further` was read from only a part of the records, the
+    /// whole series is marked as sampled.
     pub(super) fn join(&mut self, further: Self) {
         if further.source == SAMPLED {
             self.source = SAMPLED;

@@ -106,10 +106,10 @@ impl Foundation<'_> {
     }
 }
 
-/// Notes in the data folder that it contains the log of every partition, so that a log that is missing later counts as
-/// lost. If there are other brokers, the note must be on disk before the start continues, because they rely on these
-/// logs. A broker without others does not wait for the write. If it crashes before the write, it repeats the write at
-/// its next start.
+/// Records in `broker.json` that the data folder contains the log of every partition, so that a log that is missing
+/// later counts as lost. If there are other brokers, the file must be on disk before the start continues, because
+/// they rely on these logs. A single broker does not wait for the write. If it crashes before the write, it repeats
+/// the write at its next start.
 pub(super) fn note_complete(data_dir: &Arc<DataDir>, has_others: bool) -> Result<(), NodeError> {
     if has_others {
         return Ok(data_dir.set_complete()?);

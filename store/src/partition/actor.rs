@@ -1,5 +1,5 @@
-//! The task that decides the order of a partition's new records. It takes batches from a mailbox. If this broker leads
-//! the partition, it proposes them to the Raft group. Otherwise it forwards them to the leader.
+//! The task that decides the order of a partition's new records. It takes batches from a mailbox. If this broker
+//! leads the partition, it proposes them to the Raft group. Otherwise it forwards them to the leader.
 //!
 //! ```text
 //!                      ┌─ this broker leads ─────▶ proposals to the Raft group
@@ -7,13 +7,13 @@
 //!                      └─ another broker leads ──▶ stream to that broker
 //! ```
 //!
-//! The order is kept through every change of leader. Only one of the two ways is used at a time. A new way begins only
-//! when all batches that were sent on the old one have a result. Batches that were refused, and so are not stored, go
-//! back to the front of the queue, in their old order. While there is no leader, batches wait in the queue until their
-//! time is up.
+//! The order is kept through every change of leader. Only one of the two routes is used at a time. The actor
+//! switches to a new route only when all batches that were sent on the old one have a result. Batches that were
+//! refused, and so are not stored, go back to the front of the queue, in their old order. While there is no leader,
+//! batches wait in the queue until their deadline.
 //!
-//! Batches that another broker has forwarded are not forwarded again. They are sent back if this broker no longer leads
-//! in the term in which it accepted the other broker's stream.
+//! Batches that another broker has forwarded are not forwarded again. They are sent back if this broker no longer
+//! leads in the term in which it accepted the other broker's stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -65,8 +65,8 @@ pub(super) struct ActorState {
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// The role in which this broker last stopped sending batches, and the time until which it sends no batches in the
-    /// same role.
+    /// The retry pause: this broker's role when it last stopped sending batches to a leader, and the time at which the
+    /// pause ends. No batches are sent before that time, unless the role changes.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -263,7 +263,8 @@ impl Actor {
         self.state.queue.extend(kept);
     }
 
-    /// Sends back those waiting batches that other brokers have forwarded and that can no longer be accepted.
+    /// Checks the queued batches that other brokers have forwarded, and sends back those that can no longer be
+    /// accepted.
     fn send_back(&mut self) {
         for parcel in std::mem::take(&mut self.state.queue) {
             self.take_in(parcel);
@@ -285,7 +286,7 @@ impl Actor {
         ProduceError::NotLeader
     }
 
-    /// Sends waiting batches to the leader, until it has as many unanswered ones as it may have.
+    /// Sends waiting batches to the leader, until the limit of unanswered batches is reached.
     async fn send(&mut self) {
         while self.state.way.has_room() {
             let Some(parcel) = self.gather() else { return };

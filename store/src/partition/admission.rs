@@ -67,7 +67,7 @@ impl Admitted {
         Self { body: Some(body), let_in: LetIn::default(), each: None }
     }
 
-    /// Returns whether any record of the batch waits until a proposal is stored.
+    /// Returns whether the result of any record in the batch depends on a proposal that is not stored yet.
     pub(super) fn waits(&self) -> bool {
         self.each.as_ref().is_none_or(|each| each.iter().any(|e| matches!(e, Each::In { .. })))
     }
@@ -124,7 +124,7 @@ fn decide(
         .find_map(|(number, let_in)| Some(Each::In { number, nth: let_in.place(once)? }))
 }
 
-/// Returns the new records of a batch, without repeats within it.
+/// Returns the new records of a batch. A record that occurs several times in the batch is returned only once.
 fn pick(body: &Body, number: u64, each: &[Each]) -> Option<Body> {
     let mut builder = BodyBuilder::new();
     for (record, each) in body.records().zip(each) {

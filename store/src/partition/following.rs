@@ -42,8 +42,8 @@ use crate::replication::{Answers, GroupId, Kind, PeerError, Peers};
 /// busy while the leader syncs.
 const BATCHES_MAX: usize = 16;
 
-/// No further batch is sent while at least this many bytes are unanswered. A gigabit line needs 30 ms to carry them. A
-/// leader answers sooner, so this limit does not leave the line idle.
+/// The limit on unanswered bytes: no further batch is sent once it is reached. A gigabit link needs 30 ms to carry
+/// this amount. A leader answers sooner, so the limit does not leave the link idle.
 const BYTES_MAX: usize = 4 << 20;
 
 /// How long a broker waits for a leader to say that it accepts batches. A broker in the same network answers within
@@ -213,7 +213,7 @@ impl Following {
         }
     }
 
-    /// Returns when the next time limit ends: that of a waiting caller, or that of the leader's answer.
+    /// Returns the earliest deadline: either that of a waiting caller, or the deadline for the leader's answer.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let flights = self.flights.iter().filter_map(|flight| flight.parcel.deadline());
         let silent = self.flights.front().map(|flight| flight.sent + SILENCE_MAX);

@@ -85,7 +85,7 @@ impl Entrance {
     }
 }
 
-/// A stream on which another broker passes records on.
+/// A stream on which another broker forwards records to this broker.
 struct Visit {
     entrance: Entrance,
     from: BrokerId,

@@ -147,7 +147,7 @@ impl Leading {
         !self.is_over && self.flights.len() < PROPOSALS_MAX
     }
 
-    /// Whether batches are still proposed, and the results of all earlier ones are known.
+    /// Whether this leader still accepts batches to propose, and the results of all proposed batches are known.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_over && self.is_settled()
     }
@@ -167,7 +167,7 @@ impl Leading {
         self.flights.iter().all(|flight| flight.parcel.is_answered()) && self.refused.is_empty()
     }
 
-    /// Whether no more batches are proposed, and the results of all earlier ones are known.
+    /// Whether this leader has stopped proposing batches, and the results of all proposed batches are known.
     pub(super) fn has_ended(&self) -> bool {
         self.is_over && self.is_settled()
     }
@@ -270,8 +270,8 @@ impl Leading {
         self.refuse_overtaken();
     }
 
-    /// Refuses the batches that were not appended to the log. A later batch is stored, or may be, so the order can no
-    /// longer be kept.
+    /// Answers the callers of the batches in `refused` with an error. These batches were not appended to the log. A
+    /// later batch is stored, or may be, so sending them again would change the order of the records.
     fn refuse_overtaken(&mut self) {
         for parcel in self.refused.drain(..) {
             parcel.refuse(&ProduceError::NotStored("the leader of the partition changed".into()));

@@ -51,7 +51,7 @@ pub(super) struct Inbox {
 /// The place where the actor leaves its [`Leading`], the object that stores records, so that callers can use it.
 #[derive(Default)]
 struct Seat {
-    /// The `Leading` while it is lent. Locked while a caller uses it.
+    /// The object that stores records, while the actor lends it to callers. Locked while a caller uses it.
     free: Mutex<Option<Leading>>,
     /// Notified when there is something for the actor to do.
     woken: Notify,
@@ -65,8 +65,8 @@ impl Mailbox {
         (Self { parcels: sender, seat: seat.clone() }, Inbox { parcels, seat })
     }
 
-    /// Puts a batch into the mailbox. Waits while the mailbox is full, and refuses the batch if it is still full when
-    /// the callers must be answered. Gives the batch back when the broker is shutting down.
+    /// Puts a batch into the mailbox. Waits while the mailbox is full, and refuses the batch if the mailbox is still
+    /// full at the callers' deadline. Returns the batch as the error when the broker is shutting down.
     pub(super) async fn send(&self, parcel: Parcel) -> Result<(), Box<Parcel>> {
         let until = parcel.deadline().unwrap_or_else(Instant::now);
         match timeout_at(until, self.parcels.reserve()).await {
@@ -133,8 +133,8 @@ impl Inbox {
         async move { seat.woken.notified().await }
     }
 
-    /// Ends the time in which callers store records themselves. Returns the `Leading`, the object with which they did
-    /// so.
+    /// Stops callers from storing records in their own threads. Returns the `Leading`, the object that the actor had
+    /// lent to them for storing records.
     pub(super) fn take_back(&self) -> impl Future<Output = Option<Leading>> + Send + use<> {
         let seat = self.seat.clone();
         async move { seat.free.lock().await.take() }

@@ -208,7 +208,7 @@ impl Partitions {
         self.all.len()
     }
 
-    /// Whether there are no partitions. No broker is started without one.
+    /// Whether there are no partitions. A running broker always has at least one.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()

@@ -1,9 +1,10 @@
 //! Records on their way into a partition, and the callers that wait for an answer.
 //!
 //! A connection sends a parcel with its own records. The partition's actor joins small parcels, because a batch, an
-//! entry of the Raft log, a message to another broker and a place in the group commit cost as much for one record as
-//! for a thousand. Each caller is answered once. Its share of the memory budget is released when it is known whether
-//! its records are stored. That is later than the answer if the caller's time limit ends first.
+//! entry of the Raft log, a message to another broker and a slot in the group commit cost as much for one record as
+//! for a thousand. Each caller is answered once. Its share of the memory budget is released when it is known
+//! whether its records are stored. If the caller's deadline passes first, the caller is answered at the deadline,
+//! and its share is released later.
 
 use aklight_common::record::{Body, BodyBuilder, Stored};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -86,10 +87,10 @@ impl Parcel {
 
     /// Joins parcels into one, in their order. Returns `None` if there are no parcels.
     ///
-    /// The times of each parcel are moved to follow directly after those of the parcel before it. Otherwise the times
-    /// in a batch from two brokers would be as far apart as the clocks of these brokers. The leader makes the times of
-    /// each batch later than the partition's newest time, so every such batch would take the partition's times further
-    /// ahead.
+    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel. Otherwise the
+    /// timestamps in a batch from two brokers would be as far apart as the clocks of these brokers. The leader shifts
+    /// each batch to after the partition's newest timestamp, so every such batch would push the partition's timestamps
+    /// further into the future.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();
@@ -143,7 +144,7 @@ impl Parcel {
     /// Tells every caller where its records are stored.
     pub(super) fn placed(mut self, placed: &Placed) {
         for waiting in &mut self.waiting {
-            // Another broker may have answered for fewer records than it was sent.
+            // The leader on another broker may have returned fewer results than the batch has records.
             let part = placed.part(waiting.first, waiting.records);
             let missing = || ProduceError::Unknown("the leader's answer is incomplete".to_owned());
             waiting.tell(part.ok_or_else(missing));

@@ -132,7 +132,7 @@ impl Said {
             }
             Self::Batch(Ok(Placed::Each(outcomes))) => {
                 out.put_u8(3);
-                // There are as many outcomes as records in the batch, and those are counted in 32 bits.
+                // There is one outcome for each record of the batch, and the number of records fits in a `u32`.
                 out.put_u32_le(u32::try_from(outcomes.len()).unwrap_or(u32::MAX));
                 for outcome in outcomes {
                     let (what, number) = match outcome {

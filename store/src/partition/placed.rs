@@ -16,8 +16,8 @@ pub enum ProduceError {
     /// The records were sent or proposed; they may be stored or not.
     #[error("{0}: whether it was stored is not known")]
     Unknown(String),
-    /// This broker does not lead the partition, and it does not pass on records that another broker has passed on to
-    /// it. Nothing was stored. Clients never get this error.
+    /// Another broker forwarded the records, but this broker does not lead the partition. Records are never forwarded
+    /// a second time, so nothing was stored. Clients never get this error.
     #[error("this broker does not lead the partition: nothing was stored")]
     NotLeader,
 }
@@ -37,7 +37,7 @@ impl From<ProduceError> for StoreError {
 /// Where the records of a batch are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Placed {
-    /// The records are stored at consecutive offsets, beginning with this one.
+    /// The records are stored at consecutive offsets. The value is the offset of the first record.
     From(Offset),
     /// The outcome of each record, in the order of the batch.
     Each(Vec<Outcome>),
@@ -48,8 +48,8 @@ pub enum Placed {
 pub enum Outcome {
     /// The record is stored at this offset. If it is a repeat, this is the offset of the original.
     Stored(Offset),
-    /// The record may be a repeat. This cannot be checked, because the partition has forgotten the producer's sequence
-    /// numbers up to this one.
+    /// The record may be a repeat. This cannot be checked, because the partition has forgotten the producer's older
+    /// sequence numbers. The value is the highest forgotten sequence number.
     TooOld(u64),
 }
 

@@ -1,19 +1,20 @@
 //! Deletes old records by age and by size, a whole segment at a time.
 //!
-//! The age of a segment is the length of time that the later segments cover, according to the times of their records.
-//! No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age. In a log that gets
-//! no more records, no segment gets older.
+//! The age of a segment is the length of time that the later segments cover, according to the times of their
+//! records. No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age. In a
+//! log that gets no more records, no segment gets older.
 //!
-//! The disk is a limit too. All partitions together use only a part of the space that the disk has for them, so that it
-//! never stays full. Space that other programs use is subtracted only after they have used it for an hour, because a
-//! file that fills the disk for a moment must not cost any records. If a disk has been nearly full for five minutes,
-//! which can happen when several brokers share it, records are deleted at once. But records keep a tenth of the disk,
-//! so that a file that grows without end does not delete all of them. Segments are compressed before any is deleted,
-//! and the broker warns before it deletes the first record for lack of space.
+//! The disk is a limit too. All partitions together use only a part of the available disk space, so that the disk
+//! never stays full. Space that other programs use is subtracted only after they have used it for an hour, because
+//! a file that fills the disk for a moment must not cause records to be deleted. If a disk has been nearly full for
+//! five minutes, which can happen when several brokers share it, records are deleted at once. But records may then
+//! still use a tenth of the disk, so that an endlessly growing file does not cause all of them to be deleted.
+//! Segments are compressed before any is deleted, and the broker warns before it deletes the first record for lack
+//! of space.
 //!
-//! The order of the steps makes a crash harmless: the records are subtracted from the topic counts, the checkpoint that
-//! holds the counts is written, then the group purges the entries. A crash in between leaves a segment whose records
-//! are no longer counted. The next round deletes it.
+//! The order of the steps makes a crash harmless: the records are subtracted from the topic counts, the checkpoint
+//! that holds the counts is written, then the group purges the entries. A crash in between leaves a segment whose
+//! records are no longer counted. The next round deletes it.
 
 use std::io;
 use std::sync::Arc;
@@ -71,8 +72,9 @@ impl Keeper {
     /// Applies retention until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut is_told = false;
-        // How much space the disk had for records before this start is not known. The whole disk is assumed, so that no
-        // record is deleted too early. If no record is stored yet, none can be lost, and only measured space counts.
+        // The disk space that was available for records before the broker started is not known. The whole disk is
+        // assumed, so that no record is deleted too early. If no record is stored yet, none can be lost, so only the
+        // space that is measured from now on counts.
         let is_empty = self.partitions.iter().all(|p| p.log.bounds().end_offset.0 == 0);
         let mut room = self.disk_bytes.map(|bytes| Room::new(if is_empty { 0 } else { bytes }));
         let mut shortage = Shortage(0);
@@ -117,9 +119,8 @@ impl Keeper {
         loop {
             let kept = self.kept_bytes();
             if kept <= bytes_max / 100 * TOLD_PERCENT {
-                // On a small disk, the records take less than the warning level after every deletion. To avoid a
-                // warning each time, the warning is repeated only after the records have used less than half of the
-                // limit.
+                // On a small disk, every deletion brings the size of the records below the warning level. To avoid a
+                // new warning each time, the warning is repeated only after the size has fallen to half of the limit.
                 return is_told && kept > bytes_max / 2;
             }
             if self.can_compress().await {
@@ -172,7 +173,7 @@ impl Keeper {
     }
 }
 
-/// The most space that the disk had for records within the last hour or two.
+/// The maximum disk space that was available for records within the last hour or two.
 struct Room {
     before: u64,
     since: u64,
@@ -196,7 +197,8 @@ impl Room {
 
     fn for_records(&self, reserve_bytes: u64) -> u64 {
         let bytes = self.before.max(self.since);
-        // New records are refused when only `reserve_bytes` are free, so the limit must keep more than that free.
+        // New records are refused when only `reserve_bytes` are free. So the limit leaves at least twice that amount
+        // free.
         (bytes / 100 * RECORDS_PERCENT).min(bytes.saturating_sub(2 * reserve_bytes))
     }
 }
@@ -208,7 +210,8 @@ struct Shortage(u32);
 impl Shortage {
     /// Notes the free space, and returns how many bytes must be freed. That is usually 0.
     fn note(&mut self, free: u64, reserve_bytes: u64) -> u64 {
-        // New records are refused when only `reserve_bytes` are free, so the disk counts as nearly full before that.
+        // New records are refused when only `reserve_bytes` are free. So the disk already counts as nearly full when
+        // less than twice that amount is free.
         let is_short = free < 2 * reserve_bytes;
         self.0 = if is_short { self.0 + 1 } else { self.0.saturating_sub(1) }.min(2 * SHORT_LOOKS);
         let lasts = is_short && self.0 > SHORT_LOOKS;

@@ -48,7 +48,8 @@ pub enum Known {
     Stored(Offset),
     /// The record is not stored.
     New,
-    /// Whether the record is stored is not known, because all sequence numbers up to this one are forgotten.
+    /// Whether the record is stored is not known, because its sequence number is too old. The value is the highest
+    /// forgotten sequence number.
     Forgotten(u64),
 }
 
@@ -205,8 +206,8 @@ impl Table {
         self.make_room();
     }
 
-    /// If there are too many runs (consecutive sequence numbers), the producer with most runs forgets half of them. So
-    /// a client that needs many runs does not take them from producers that need few.
+    /// If there are too many runs (consecutive sequence numbers), drops half of the runs of the producer that has the
+    /// most. So a producer with many runs does not displace the runs of producers with few.
     fn make_room(&mut self) {
         if self.runs <= RUNS_MAX {
             return;
@@ -390,8 +391,9 @@ mod tests {
             |table: &Table| table.producers.values().map(|p| p.runs.capacity()).sum::<usize>();
         assert!(sequences.read(room) <= 4 * RUNS_MAX);
         assert!(matches!(look(&sequences, "p0", 1), Known::Forgotten(_)));
-        // These producers took no room from a producer with few runs, neither from one that sent
-        // its records before them nor from one that sends them now.
+        // The producers with many runs of sequence numbers do not displace those of a producer with few runs. This
+        // holds for a producer that sent its records before them ("early"), and for one that sends them afterwards
+        // ("late").
         for n in (1..1000).step_by(2) {
             assert_eq!(look(&sequences, "early", n), Known::Stored(Offset(n)));
         }

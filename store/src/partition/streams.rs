@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use aklight_common::{BrokerId, Term};
 use parking_lot::Mutex;
 
-/// A stream on which another broker passes records on.
+/// Identifies a stream on which another broker forwards records to this broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamId {
     from: BrokerId,
@@ -23,8 +23,8 @@ pub(super) struct StreamId {
     pub(super) term: Term,
 }
 
-/// The streams on which other brokers pass records on to one partition. There is at most one entry for each broker, so
-/// there are few.
+/// The streams on which other brokers forward records to one partition. There are few streams, because each broker
+/// has at most one.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     state: Mutex<OpenStreams>,
@@ -37,7 +37,7 @@ struct OpenStreams {
 }
 
 impl Streams {
-    /// Begins a stream on which a broker passes records on, and ends the broker's previous one.
+    /// Begins a stream on which the broker `from` forwards records, and ends that broker's previous stream.
     pub(super) fn begin(&self, from: BrokerId, term: Term) -> StreamId {
         let mut state = self.state.lock();
         state.begun += 1;

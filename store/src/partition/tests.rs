@@ -161,7 +161,7 @@ impl Raft {
         }
     }
 
-    /// Elects a leader, which may be the same one again. The brokers learn of it one after another.
+    /// Elects a leader, which may be the previous leader again. The brokers learn the result one after another.
     async fn elect(self: &Arc<Self>) {
         let (leader, lost) = {
             let mut state = self.state.lock();
@@ -330,7 +330,8 @@ impl Broker {
         once: bool,
     ) -> impl Future<Output = Told> + Send + use<> {
         let mut builder = BodyBuilder::new();
-        // Four records with this key are more than a caller writes in its own thread.
+        // A batch of four records gets long keys. It is then too large to be stored in the caller's thread, and goes
+        // through the mailbox.
         let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
         let begins_us = self.stamp.next_us(self.stamp.now_us());
         for (time_us, number) in (begins_us..).zip(&numbers) {

@@ -100,8 +100,8 @@ impl Topics {
         self.search(pattern).flatten().collect()
     }
 
-    /// Returns the topics that match a pattern, with their statistics, in several steps. Records can be counted between
-    /// two steps, however many topics there are.
+    /// Returns the topics that match a pattern, with their statistics, in several steps. New records can be counted
+    /// between two steps, so a search through many topics does not block the counting for long.
     pub fn search<'a>(
         &'a self,
         pattern: &'a Pattern,

@@ -15,11 +15,11 @@ use crate::partition::{Partition, Partitions};
 use crate::replication::ProposeError;
 
 /// How long a read waits for a leader's answer: the time of two elections. Without a majority no broker leads, and
-/// after this time a read continues with the records that this broker's copy holds. So a read that returns sooner never
-/// shows old data.
+/// after this time the read continues with this broker's copy, which may be outdated. A read that returns before
+/// this time is never outdated.
 pub const READ_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a request waits for the answer of a partition's leader if its reply is still useful without that answer.
+/// How long a request waits for a partition's leader if the request can also be served without the leader's answer.
 pub(crate) const GLANCE_WAIT: Duration = Duration::from_secs(1);
 
 /// Waits until this broker can read everything that is committed in these partitions on any broker. If that cannot be

@@ -82,7 +82,7 @@ impl Live {
         self.places.len()
     }
 
-    /// Whether the last push took so long that other work should not have to wait for the next one.
+    /// Whether the last push was so expensive that the next one should run where it does not delay other tasks.
     #[must_use]
     pub fn is_costly(&self) -> bool {
         self.is_costly
@@ -94,10 +94,11 @@ impl Live {
         self.walk[partition.0 as usize]
     }
 
-    /// Returns the position to store for an ACK: the record after the acknowledged one, but never past a record that
-    /// another pattern still has to receive. If this connection has not reached the acknowledged record yet, that
-    /// record was sent over an earlier connection. If there is only one pattern, all earlier records were then sent
-    /// over that connection too, and are not sent again.
+    /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never past a
+    /// record that another pattern still has to receive.
+    ///
+    /// If this connection has not reached the acknowledged record yet, the client received it over an earlier
+    /// connection. With only one pattern, the client then received all earlier records too, so they are not sent again.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
         let (at, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {
@@ -228,9 +229,9 @@ impl Due<'_> {
     ) -> Result<Offset, StoreError> {
         let end = self.end;
         if !reader::is_near(self.from, end) {
-            // The log's index is locked during this search, so the search must not take long. Once the push has used up
-            // its time, every topic counts as wanted, which ends the search. The records are then checked after they
-            // are read.
+            // The log's index is locked during this search, so the search must not take long. Once this push has
+            // reached its limit of pattern comparisons, every topic counts as wanted, which ends the search. The
+            // records are then checked after they are read.
             let wanted = |topic: &str| self.is_out_of_time() || self.is_wanted(topic);
             self.from = partition.log.next_with_topics(self.from, end, &wanted);
         }
@@ -284,7 +285,7 @@ impl Due<'_> {
         self.live.furthest[self.partition.0 as usize] <= self.from
     }
 
-    /// Whether this push has visited so many nodes of the pattern tree that it has to stop.
+    /// Whether this push has reached its limit of visited nodes in the pattern tree (`MET_MAX`), and has to stop.
     #[must_use]
     pub fn is_out_of_time(&self) -> bool {
         self.met.get() > MET_MAX
@@ -325,7 +326,7 @@ impl Due<'_> {
     }
 }
 
-/// Raises each offset to the one at the same position in `to`, unless it is higher already.
+/// Sets each element of `offsets` to the maximum of itself and the corresponding element of `to`.
 fn raise(offsets: &mut [Offset], to: &[Offset]) {
     for (offset, to) in offsets.iter_mut().zip(to) {
         *offset = (*offset).max(*to);

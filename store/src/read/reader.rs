@@ -16,7 +16,8 @@ const READ_BYTES: usize = 256 << 10;
 /// the next wanted one have other topics, and a larger read would be wasted.
 const FIRST_READ_BYTES: usize = 16 << 10;
 
-/// The maximum number of records that are checked directly, because asking an index would take longer.
+/// The maximum number of records that are scanned without an index. For so few records, an index lookup would take
+/// longer than the scan.
 const NEAR_RECORDS: u64 = 512;
 
 /// Whether there are so few records between two offsets that asking an index is not worthwhile.

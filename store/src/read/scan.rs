@@ -15,7 +15,7 @@ use crate::costly::Costly;
 use crate::error::StoreError;
 use crate::partition::Partition;
 
-/// The number of topics in a partition above which it takes long to find the next wanted record.
+/// The number of topics in a partition above which the search for the next wanted record counts as expensive work.
 const TOPICS_MANY: usize = 16 << 10;
 
 /// The number of bytes that a scan reads before it lets other tasks run. Reading them takes less than a millisecond.
@@ -27,8 +27,8 @@ pub struct TopicFilter {
     matcher: Matcher,
     /// The same test as `matcher`, in the form in which the log applies it to the topic names in its indexes.
     test: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Finds the name of the topic, if only one is wanted. This takes a fraction of the time of going through a batch's
-    /// records.
+    /// Searches the bytes of a batch for the topic's name, if only one topic is wanted. This takes a fraction of the
+    /// time needed to go through the batch's records.
     only: Option<Finder<'static>>,
 }
 
@@ -165,8 +165,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Continues to read where the next wanted record may be. If only a part of a batch was read, returns that part if
-    /// it may hold a wanted record.
+    /// Skips to the next offset that may hold a wanted record, and reads from there. If only a part of a batch was
+    /// read, returns that part if it may hold a wanted record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
         self.from = if reader::is_near(*next, *end) {

@@ -1,8 +1,8 @@
 //! Reads the records of a time span, which it finds through the log's indexes of times and topics.
 //!
-//! Reading begins at the first record that was received within the span, and skips blocks without a wanted topic. It
-//! ends with the span, or when as many bytes were read as the caller allows. So a query for more than a broker should
-//! read at once gets only a part of the records. The result says that it is incomplete.
+//! Reading begins at the first record that was received within the span, and skips blocks without a wanted topic.
+//! It stops at the end of the span, or at the caller's limit on bytes. So a query that is too large for one read
+//! gets only a part of the records. The result says that it is incomplete.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -25,8 +25,8 @@ const READ_COST_BYTES: usize = 4 << 10;
 /// up here, because comparing a topic with the patterns would take several times as long.
 pub struct Names {
     names: HashSet<Box<[u8]>>,
-    /// Searches a batch for the text with which all names begin. This takes a tenth of the time of going through the
-    /// batch's records and looking each name up.
+    /// Searches a batch for the common prefix of all wanted topic names. This takes a tenth of the time needed to go
+    /// through the batch's records and look up each name.
     beginning: Finder<'static>,
 }
 
@@ -53,14 +53,15 @@ impl Names {
         name.starts_with(self.beginning.needle()) && self.names.contains(name)
     }
 
-    /// Whether a batch may have a record on one of the topics. A batch contains the full name of each of its topics. A
-    /// batch that does not decode has no records that could be shown.
+    /// Whether a batch may have a record on one of the wanted topics. A batch contains the full name of each of its
+    /// topics, so its bytes can be searched without decoding them. Skipping a batch that does not decode loses nothing,
+    /// because its records could not be returned anyway.
     fn may_be_in(&self, batch: &Batch) -> bool {
         self.beginning.find(&batch.body).is_some()
     }
 }
 
-/// Returns the longest text with which all names begin.
+/// Returns the longest common prefix of the names.
 fn beginning(names: &HashSet<Box<[u8]>>) -> Vec<u8> {
     let mut names = names.iter();
     let mut all = names.next().map(|name| name.to_vec()).unwrap_or_default();
@@ -135,8 +136,9 @@ fn walk_stretch(
         for batch in &batches {
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let came_in_us = when.came_in_us(base_offset, first_time_us);
-            // If this timestamp is in the future, so are all later ones of the stretch, and all these records count as
-            // received at the same time. If that time is before the span, none of them belongs to the span.
+            // If the batch's timestamp is in the future, so are all later timestamps in this part of the partition, and
+            // all these records count as received at `came_in_us`. If that time is before the span, none of them
+            // belongs to it.
             let is_before = came_in_us < first_time_us && came_in_us < span.start;
             if is_before || came_in_us >= span.end {
                 return Ok(true);

@@ -45,7 +45,8 @@ impl<'a> When<'a> {
     /// Returns the parts of the partition in which timestamps never decrease, in order.
     pub fn stretches(&self) -> &[Stretch] {
         self.stretches.get_or_init(|| {
-            // The records before a stretch were received before that stretch and all later ones began.
+            // A stretch is a part of the log in which timestamps never decrease. Its records were received before any
+            // later stretch began.
             let (mut end, mut over_us) = (Offset(u64::MAX), self.now_us);
             let mut stretches: Vec<_> = (self.partition.log.times().into_iter().rev())
                 .map(|Times { from, begin_us }| {

@@ -9,8 +9,8 @@
 //! log. If the log syncs an entry at once, the caller that proposed the entry applies it, and all steps run in the
 //! caller's thread. If the log syncs the entry later, a task of the group applies it.
 //!
-//! This is a shortcut for speed. In its prototype, the median time until one record was acknowledged without a sync fell
-//! from 154 to 84 µs. A test in `tests.rs` checks that the answers are the same as with openraft.
+//! This is a shortcut for speed. In its prototype, the median time until one record was acknowledged without a sync
+//! fell from 154 to 84 µs. A test in `tests.rs` checks that the answers are the same as with openraft.
 //!
 //! The files are the same as those that openraft writes, so this mode and openraft can each open the files that the
 //! other has written. Each start takes the next term. When a second copy is added, this mode ends and openraft starts
@@ -48,9 +48,9 @@ pub(super) struct Alone {
     waiting: Mutex<VecDeque<Waiting>>,
     /// Held while entries are applied, so that they are applied one after another.
     applying: Mutex<()>,
-    /// Entries before this one are synced.
+    /// The index of the first entry that is not synced to disk yet.
     synced: AtomicU64,
-    /// Wakes the task that applies entries, when the log has synced one that no caller applies in its own thread.
+    /// Wakes the task that applies entries. This is needed when an entry was synced and its caller does not apply it.
     woken: Notify,
     /// Why no more entries can be written, or `None` if they can.
     failed: watch::Sender<Option<String>>,
@@ -69,8 +69,8 @@ struct Waiting {
     answer: oneshot::Sender<Applied>,
 }
 
-/// Reports the result of writing an entry when this value is dropped. The log drops it after it has written the entry.
-/// If the log fails or is closed before that, it drops the value too.
+/// A guard that reports the result of writing an entry when it is dropped. The log drops the guard after it has
+/// written the entry, or earlier if the log fails or is closed.
 struct Written {
     to: Arc<Alone>,
     index: u64,
@@ -180,8 +180,8 @@ impl Alone {
         order.index += 1;
         order.offset = Offset(order.offset.0 + u64::from(records));
         drop(order);
-        // From now on, the log wakes the task that applies entries when this entry is synced. If it was synced before
-        // that, it is applied here.
+        // If the log syncs this entry after this point, it wakes the task that applies entries. If the entry is synced
+        // already, it is applied here.
         is_here.store(false, Ordering::SeqCst);
         if self.synced.load(Ordering::SeqCst) > index {
             self.apply();

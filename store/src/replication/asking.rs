@@ -1,13 +1,13 @@
-//! Requests that any broker may make to a Raft group, whichever broker leads it: to store a command, and to report up
-//! to which entry the group is committed.
+//! Requests that any broker may make to a Raft group, whichever broker leads it: to store a command, and to report
+//! up to which entry the group is committed.
 //!
 //! Both requests go to the leader, which may be this broker or another one. Both are repeated until the time is up,
-//! because the leader may be changing. So a command must do no harm if it is stored twice, and the commands of the
-//! metadata do none.
+//! because the leader may be changing. So a command must be safe to store twice. All commands of the metadata are.
 //!
-//! Every read that reaches the end of this broker's copy has to ask how far the group is committed. So several readers
-//! share one such request ([`Questions`]). The leader always asks a majority before it answers. It does not answer from
-//! a lease, because a follower forgets the lease when it is restarted, and may vote for another leader.
+//! Every read that reaches the end of this broker's copy has to ask how far the group is committed. So several
+//! readers share one such request ([`Questions`]). The leader always asks a majority before it answers. It does not
+//! rely on a leader lease, because a follower forgets the lease when it is restarted, and may vote for another
+//! leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use super::transport::{Kind, PeerError};
 use super::types::{Proposal, ProposeError};
 use super::wire;
 
-/// How long a broker waits for one answer of a leader. The leader may be gone, and another one may be elected in the
-/// meantime.
+/// How long a broker waits for one answer from a leader. The wait is limited because the leader may have died, and
+/// another one may have been elected in the meantime.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 /// The pause before a request is repeated: a small part of the time of an election.
@@ -81,7 +81,7 @@ impl Group {
     async fn committed_anywhere(&self, until: Instant) -> Result<Option<RaftIndex>, ProposeError> {
         let Questions { sent, answered } = &*self.questions;
         let before = sent.load(Ordering::Acquire);
-        // Callers that wait here while a request is running share the next one.
+        // Callers that wait for this lock while a request to the leader is running share the next request.
         let mut answered = answered.lock().await;
         if answered.question <= before {
             let question = sent.fetch_add(1, Ordering::AcqRel) + 1;

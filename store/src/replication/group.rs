@@ -59,8 +59,9 @@ pub struct GroupConfig {
 /// How a Raft group without any history begins. A group that has a history continues from there.
 #[derive(Debug, Clone)]
 pub enum Begin {
-    /// These brokers have copies, and this broker is one of them. Each broker writes the group's first entry by itself,
-    /// so the running brokers can begin without the others. The first broker of the list asks to lead at once.
+    /// The listed brokers have copies, and this broker is one of them. Each broker writes the group's first entry by
+    /// itself, so the running brokers can begin without the others. The first broker of the list starts an election at
+    /// once.
     With(Vec<Peer>),
     /// Other brokers have copies, and will send the existing entries to this one.
     Join,
@@ -140,8 +141,8 @@ impl Group {
             }
             Begin::Join => false,
         };
-        // This broker leads by itself only if it knows no other brokers. Otherwise one of them may lead by now, because
-        // this data folder may be an old copy.
+        // The group runs without openraft only if this broker knows no other brokers. Otherwise another broker may be
+        // the leader by now, because this data folder may be an old copy.
         let alone = if peers.others().is_empty() {
             let alone = Alone::start(peers.me(), &log, &state, &mut store).await;
             alone.map_err(|e| failed("cannot be recovered", e))?
@@ -244,7 +245,8 @@ impl Group {
         LogStore::new(self.log.clone(), self.state.clone(), self.terms.clone())
     }
 
-    /// Starts an election at once if this broker need not wait for a message from another leader.
+    /// Starts an election without waiting for the election timeout, if this broker is the only voter or is chosen to be
+    /// the group's first leader (`has_first_turn`).
     async fn ask_to_lead(&self, has_first_turn: bool) -> io::Result<()> {
         let Some(raft) = self.raft() else { return Ok(()) };
         // Once openraft has answered this call, `voters` returns the voters that the log names.

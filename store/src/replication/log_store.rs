@@ -213,8 +213,8 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let (done, waiting) = oneshot::channel();
-        // The log needs the offset after the last purged entry. If it never contained that entry, the snapshot that was
-        // installed gives the offset. Without such a snapshot, the offset at the log's end is used, because no records
+        // The log needs the offset after the last purged entry. If the log never contained that entry, the installed
+        // snapshot gives the offset. Without such a snapshot, the offset at the log's end is used, because no records
         // are known between the log's end and the entry.
         let bounds = self.log.bounds();
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);

@@ -1,15 +1,16 @@
-//! Sends the messages of the library openraft to other brokers, through [`Peers`]. Each call is one message, and the
-//! entries for a follower are sent over one stream.
+//! Sends the messages of the library openraft to other brokers, through [`Peers`]. Each call is one message, and
+//! the entries for a follower are sent over one stream.
 //!
-//! If a follower receives entries and does not answer within [`ANSWER_WAIT`], the stream counts as broken and openraft
-//! opens another. So a connection that fails silently costs no more time than a few elections.
+//! If a follower receives entries and does not answer within [`ANSWER_WAIT`], the stream counts as broken and
+//! openraft opens another. So a connection that fails silently costs no more time than a few elections.
 //!
-//! An answer says how far a follower's log matches the leader's, but not which message it answers. openraft assigns
-//! answers to messages by this position. If a newer message has no entries, its position is the same, and openraft can
-//! take the answer to the older message for the answer to the newer one. But the follower may have accepted another
-//! leader between the two messages. openraft would then believe that this broker still leads, and a read could miss
-//! committed entries. So an answer is dropped if a later message has the same position. Nothing is lost, because the
-//! answer to the later message reports the position again ([`watched`]).
+//! An answer gives the position up to which a follower's log matches the leader's, but does not say which message
+//! it answers. openraft assigns answers to messages by this position. A message without entries has the same
+//! position as the message before it. So openraft can mistake the answer to the older message for the answer to the
+//! newer one. But the follower may have accepted another leader between the two messages. openraft would then
+//! believe that this broker still leads, and a read could miss committed entries. So an answer is dropped if a
+//! later message has the same position. Nothing is lost, because the answer to the later message reports the
+//! position again ([`watched`]).
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -295,8 +296,8 @@ mod tests {
     use super::super::types::log_id;
     use super::*;
 
-    /// The results that openraft gets for the answers on a stream. The test sends the answers one
-    /// by one. `of` gets the last entry of each message, all of one term.
+    /// A test stream of a follower's answers, and the results that openraft gets for them. The test sends the answers
+    /// one by one. The constructor `of` takes the index of the last entry of each message. All entries have one term.
     struct Told {
         answer: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
         told: BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>>,

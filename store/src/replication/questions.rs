@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicU64;
 use aklight_common::RaftIndex;
 use tokio::sync::Mutex;
 
-/// Requests to the leader of a group that ask how far it is committed, one after another.
+/// The requests that ask a Raft group's leader for the last committed entry. Only one request runs at a time.
 ///
-/// An answer is valid for every caller that asked before the request was sent, because it covers everything that was
-/// committed by then.
+/// An answer is valid for every caller that asked before the request was sent, because it covers everything that
+/// was committed by then.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     /// The number of requests that were ever sent.

@@ -48,7 +48,7 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     tokio::spawn(async move {
         loop {
             let (now, is_settled) = {
-                // Hold the first value while the second is read. Otherwise a change that is published between the two
+                // Keep `metrics` borrowed while `server` is read. Otherwise a change that is published between the two
                 // reads would count as already seen.
                 let (metrics, server) = (metrics.borrow_watched(), server.borrow_watched());
                 (role_of(&metrics, me), is_settled(&metrics, &server))

@@ -36,10 +36,10 @@ use super::types::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
 };
 
-/// The number of applied bytes after which a checkpoint is due. A start after a kill has to apply at most this many
-/// bytes, plus the entries that arrived while a checkpoint was written. This takes some hundredths of a second. A
-/// checkpoint costs two syncs and a sync of the log. The sync of the log blocks the log's writer thread, which matters
-/// if appends do not wait for syncs. So a checkpoint must not be written more often.
+/// The number of applied bytes after which a checkpoint is due. After the process is killed, the next start has to
+/// apply at most this amount again, plus the entries that arrived while a checkpoint was written. That takes some
+/// hundredths of a second. Checkpoints must not be more frequent, because each costs two syncs plus a sync of the
+/// log. The sync of the log blocks the log's writer thread, which matters if appends do not wait for syncs.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
 /// A committed entry.
@@ -190,8 +190,8 @@ impl StateMachine {
         Ok(this)
     }
 
-    /// Returns the last applied entry if the log ends before it. This happens when a snapshot was installed and the
-    /// broker crashed before the log was purged up to it.
+    /// Returns the last applied entry if it lies beyond the end of the log. This happens when a snapshot was installed
+    /// and the broker crashed before the log was purged up to the snapshot.
     pub(super) fn is_ahead_of_log(&self) -> Option<AppliedUpTo> {
         let progress = self.progress.lock();
         let applied = progress.applied?;
@@ -243,8 +243,8 @@ impl StateMachine {
         self.copies.store(copies, Ordering::Release);
     }
 
-    /// Returns the offset that follows an entry, if that entry is the last one applied. This is the case when a
-    /// snapshot that ends with it was just installed.
+    /// Returns the offset that follows the entry `upto`, if `upto` is the last applied entry. This is the case directly
+    /// after a snapshot that ends with `upto` was installed.
     pub(super) fn end_of(&self, upto: LogId) -> Option<Offset> {
         let progress = self.progress.lock();
         (progress.applied == Some(upto)).then_some(progress.next_offset)

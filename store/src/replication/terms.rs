@@ -18,12 +18,12 @@ use openraft::vote::RaftVote as _;
 
 use super::types::Vote;
 
-/// The maximum number of Raft terms that a message may be ahead of this broker's copy of a log. This many elections,
-/// one a second, would take half a year.
+/// The maximum number of Raft terms that a message may be ahead of this broker's copy of a log. At one election a
+/// second, it would take half a year to get that far ahead.
 const LEAP_MAX: u64 = 1 << 24;
 
-/// The number that is added to the term of the log when a copy lowers the term of its vote. This many elections, one a
-/// second, would take twelve days.
+/// The margin that is used when a stored vote has an impossibly high term: the vote gets the term of the log plus
+/// this margin. At one election a second, it would take twelve days to use up the margin.
 const RESERVE: u64 = 1 << 20;
 
 /// The error for a message with a Raft term that is impossibly high.

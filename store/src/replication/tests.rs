@@ -76,7 +76,7 @@ async fn openrafts_storage_suite_passes_on_the_segmented_log() {
     Suite::test_all(OnDisk).await.expect("the suite passes");
 }
 
-/// If the test counts this many attempts, there was no pause between them.
+/// The number of connection attempts at which the test concludes that the leader retries without a pause.
 const TOO_OFTEN: u64 = 500;
 
 /// A transport on which every attempt fails at once, as with a closed port. It counts the attempts
@@ -298,7 +298,8 @@ async fn a_voter_that_only_the_log_names_is_asked_for_its_vote() {
     tokio::time::timeout(Duration::from_secs(9), known).await.expect("the log has its address");
 }
 
-/// A state machine that keeps the offset and the body of each entry. It fails after it has kept the body `bad`.
+/// A state machine that records the offset and the body of each entry. If the body is `bad`, it records the entry
+/// and then returns an error.
 #[derive(Default)]
 struct Keeping(parking_lot::Mutex<Vec<(u64, Vec<u8>)>>);
 
@@ -341,7 +342,7 @@ async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() 
         let (mut proposed, mut answers) = (Vec::new(), Vec::new());
         for number in 1..=100 {
             let mut body = aklight_common::record::BodyBuilder::default();
-            // Some batches are short enough for the caller's thread, and some are not.
+            // Some batches are small enough to be written in the caller's thread, and some are not.
             for _ in 0..=number % 5 {
                 body.push(&aklight_common::record::Record::new("t", b"", &[number; 5_000]));
             }

@@ -29,8 +29,9 @@ impl Expiry {
         (self.after() / 2).min(GRACE_MAX)
     }
 
-    /// Returns how often the metadata records that an idle consumer is still connected. The recorded time can be too
-    /// early by this interval plus one check. That is less than the grace period, so no consumer expires too early.
+    /// Returns the interval at which the metadata records that an idle consumer is still connected. The recorded time
+    /// can be outdated by this interval plus the interval between two checks. That sum is less than the grace period,
+    /// so no consumer expires too early.
     pub fn heard_every(self) -> Duration {
         self.grace() / 2
     }
@@ -72,8 +73,8 @@ impl Overdue {
 mod tests {
     use super::*;
 
-    /// Checks a consumer at each of these hours. It is overdue where the time of its last connection is given. Returns
-    /// the first hour at which it has expired.
+    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each item of `checks` is
+    /// the hour of a check, and the time of the consumer's last connection if the consumer is overdue at that hour.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
         let (mut overdue, mut previous) = (Overdue::default(), 0);

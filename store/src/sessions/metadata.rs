@@ -109,7 +109,7 @@ impl MetaCommand {
 /// A broker of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerInfo {
-    /// The id of the broker's disk: see `data_dir`. It is empty while the broker is only expected.
+    /// The random id of the broker's data folder (see `data_dir`). It is empty until the broker has joined.
     #[serde(default)]
     pub incarnation: String,
     /// The address at which other brokers reach this broker.
@@ -158,7 +158,8 @@ struct Metadata {
     #[serde(default)]
     consumers: BTreeMap<String, Vec<u64>>,
     /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. Brokers
-    /// may have different values. That is harmless, because the command that removes a consumer names it.
+    /// may have different values. That is harmless, because the command that removes a consumer contains the consumer's
+    /// id, so all brokers remove the same consumer.
     #[serde(default)]
     heard_us: BTreeMap<String, u64>,
 }
@@ -238,8 +239,8 @@ impl MetadataMachine {
         self.state.read().most_silent()
     }
 
-    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`, each with the
-    /// time of it.
+    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`. Each consumer
+    /// is returned with the time of that last activity.
     pub fn heard_before(&self, time_us: u64) -> Vec<(String, u64)> {
         let state = self.state.read();
         let before = state.heard_us.iter().filter(|(_, heard_us)| **heard_us < time_us);
@@ -304,7 +305,7 @@ impl Metadata {
                 self.heard_us.insert(consumer.clone(), time_us);
                 self.consumers.entry(consumer).or_insert(positions);
                 if self.heard_us.len() < self.consumers.len() {
-                    // The state comes from an older release, which did not store these times.
+                    // The state comes from an older release, which did not store when each consumer was last active.
                     for known in self.consumers.keys() {
                         self.heard_us.entry(known.clone()).or_insert(time_us);
                     }
@@ -374,8 +375,8 @@ impl Machine for MetadataMachine {
         let state = self.state.read();
         let mut checkpoint = Vec::new();
         if state.level > 0 {
-            // This line makes the checkpoint invalid as JSON, so that releases without levels refuse it. Otherwise they
-            // would drop the fields that they do not know.
+            // The line with the format level makes the checkpoint invalid JSON, so that releases from before format
+            // levels refuse it. Otherwise they would drop the fields that they do not know.
             checkpoint.extend_from_slice(format!("{LEVEL}{}\n", state.level).as_bytes());
         }
         serde_json::to_writer(&mut checkpoint, &*state)?;

@@ -120,8 +120,8 @@ impl Drop for Connected {
     }
 }
 
-/// How many of the acknowledgements that consumers have sent to this broker are durable, and the error because of which
-/// the others cannot become durable.
+/// The number of consumers' acknowledgements that this broker has made durable, and the error, if any, that
+/// prevents it from storing the rest.
 #[derive(Debug, Clone, Default)]
 struct Durable {
     count: u64,
@@ -285,7 +285,7 @@ impl Sessions {
         count
     }
 
-    /// Waits until the acknowledgement with this number, and all before it, are durable.
+    /// Waits until the acknowledgement with the number `count`, and all before it, are durable.
     ///
     /// # Errors
     /// When they cannot become durable.

@@ -74,7 +74,7 @@ impl Feed for Subscription {
 /// one FETCH open at a time until it has no more records.
 pub struct Fetching {
     pattern: Vec<u8>,
-    // The offset from which each partition was last asked.
+    // For each partition, the offset at which its last FETCH started.
     asked: BTreeMap<u64, u64>,
     // The number of unanswered FETCHes.
     open: usize,

@@ -19,7 +19,8 @@ pub struct AklightPublisher {
     load: Arc<Load>,
     share: Share,
     acks: Acks,
-    // The texts `PRODUCE|topic||` of all topics one after another, and the position in `heads` at which each ends.
+    // `heads` holds the line prefixes `PRODUCE|topic||` of all topics, one after another. `ends` holds the position at
+    // which each prefix ends.
     heads: Vec<u8>,
     ends: Vec<usize>,
     sent: u64,

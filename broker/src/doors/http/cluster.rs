@@ -56,7 +56,7 @@ pub(super) fn routes(started: Started) -> Router {
     Router::new().route("/cluster", get(status)).with_state(started)
 }
 
-/// Returns the routes that change something. A request may take as long as other brokers need to reply.
+/// Returns the routes that change the cluster. Such a request may take long, because it waits for other brokers.
 pub(super) fn orders(started: Started) -> Router {
     Router::new()
         .route("/cluster/add", post(add))

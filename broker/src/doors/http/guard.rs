@@ -71,7 +71,7 @@ impl Guard {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
             // A proxy may have changed the `Host`. Then the request is accepted if the browser has sent
-            // `Sec-Fetch-Site` and no stranger can own the name in `Origin`.
+            // `Sec-Fetch-Site` and the name in `Origin` cannot belong to a third party.
             let is_own = from.eq_ignore_ascii_case(host)
                 || self.is_named(name)
                 || site.is_some() && self.knows(name);
@@ -90,7 +90,7 @@ impl Guard {
         )))
     }
 
-    /// Returns whether the name belongs to a broker of this cluster, or is one that no stranger can own.
+    /// Returns whether the host name belongs to a broker of this cluster, or cannot be registered by a third party.
     fn knows(&self, name: &str) -> bool {
         let lower = name.to_ascii_lowercase();
         let is_own = |own: &str| name_of(own).eq_ignore_ascii_case(name);
@@ -173,7 +173,7 @@ mod tests {
         for origin in ["http://evil.com", "null", "http://localhost:3000"] {
             assert!(status(&[host, ("origin", origin)]).is_some(), "{origin}");
         }
-        // A browser sends no origin when it loads a picture of a page.
+        // A browser sends no `Origin` header when it loads an image for a page.
         for (site, refused) in
             [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
         {

@@ -49,7 +49,7 @@ const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// How long a request waits while too many others of its kind are in progress.
 const TURN_WAIT: Duration = Duration::from_secs(10);
 
-/// A connection that fails when it has lasted too long, or when the broker needs its place for another one.
+/// A connection that fails when it has lasted too long, or when the broker evicts it to make room for another one.
 pub(super) struct LimitedConnection<S> {
     socket: Noting<S>,
     time_is_up: Pin<Box<Sleep>>,
@@ -77,7 +77,8 @@ impl Lease {
     }
 }
 
-/// Answers a request that may take long, once few enough others of its kind are in progress.
+/// Waits until the number of running requests of this kind is below its limit, and then answers the request. Used for
+/// requests that may take long.
 pub(super) async fn wait_turn(
     State(places): State<Arc<Places>>,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -95,7 +96,7 @@ pub(super) async fn wait_turn(
         Problem::passing("too many requests at the moment: try again, or ask another broker")
             .into_response()
     };
-    // While the request waits, the broker may give the place of its connection to another client. The socket then
+    // While the request waits, the broker may evict its connection to make room for another client. The socket then
     // returns an error, but hyper does not use the socket while it still has received requests to process. So the
     // request must end here.
     let place = tokio::select! {
@@ -113,7 +114,7 @@ pub(super) async fn wait_turn(
     answer
 }
 
-/// Accepts the next connection, and gives it one of the places.
+/// Accepts the next connection, and reserves one of the limited connection slots (`places`) for it.
 pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
     // After an error, axum's own `accept` waits a little and tries again.
     let (socket, peer) = Listener::accept(listener).await;
@@ -136,8 +137,8 @@ impl<S> LimitedConnection<S> {
         }
     }
 
-    /// Fails when the connection has lasted too long, or when the broker needs its place for another one. Otherwise,
-    /// makes sure that the current task is woken when either happens.
+    /// Fails when the connection has lasted too long, or when the broker evicts it to make room for another one.
+    /// Otherwise, makes sure that the current task is woken when either happens.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let is_over = self.time_is_up.as_mut().poll(context).is_ready()
             || self.lost.as_mut().poll(context).is_ready();

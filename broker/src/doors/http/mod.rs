@@ -55,7 +55,7 @@ pub use limited::CONNECTIONS_MAX;
 /// The broker's store. It is empty until the store has started, because HTTP is served earlier.
 pub type Started = Arc<OnceLock<Arc<Store>>>;
 
-/// The store, with the access that the client of this request has.
+/// A handle to the store that acts on behalf of the client of this request.
 struct Visitor(Access);
 
 impl<S: Send + Sync> FromRequestParts<S> for Visitor
@@ -78,7 +78,8 @@ where
 /// together.
 const QUESTIONS_MAX: usize = 32;
 
-/// The maximum number of requests at once that change the cluster. Some wait for a broker that does not reply.
+/// The maximum number of concurrent requests that change the cluster. Some of them may be waiting for a broker that
+/// does not reply.
 const ORDERS_MAX: usize = 8;
 
 /// The maximum number of scrapes at once.

@@ -91,8 +91,8 @@ fn assets() -> impl Iterator<Item = Asset> {
     ASSETS.into_iter().chain([metrics])
 }
 
-/// Returns the version of the page. The broker sends it to open pages, which reload if their own version is another
-/// one.
+/// Returns the version of the web page. The broker sends it to pages that are open in a browser, and they reload if
+/// their own version differs.
 pub(super) fn version() -> String {
     let all = assets().chain([INDEX]);
     let sum = all.fold(0, |sum, asset| crc32c::crc32c_append(sum, asset.bytes));

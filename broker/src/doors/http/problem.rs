@@ -18,22 +18,22 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    /// Says that the request is invalid.
+    /// Creates the error for an invalid request.
     pub(super) fn nonsense(text: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, text: text.into() }
     }
 
-    /// Says that the request may succeed later.
+    /// Creates the error for a temporary failure: the request may succeed later.
     pub(super) fn passing(text: impl Into<String>) -> Self {
         Self { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
     }
 
-    /// Says that the client is not allowed to do this.
+    /// Creates the error for a request that the client is not allowed to make.
     pub(super) fn forbidden(text: impl Into<String>) -> Self {
         Self { status: StatusCode::FORBIDDEN, text: text.into() }
     }
 
-    /// Says that the broker is still starting.
+    /// Creates the error for a request that arrives while the broker is still starting.
     pub(super) fn starting() -> Self {
         Self::passing(
             "this broker is starting and does not belong to a cluster yet: /debug/events says what it waits for",

@@ -43,7 +43,7 @@ pub(super) struct Answers {
     // acknowledgement is durable.
     acknowledged: u64,
     place: Arc<Place>,
-    // Cancelled when the client is gone or the broker shuts down, so that no FETCH goes on waiting.
+    // Cancelled when the client disconnects or the broker shuts down, so that no FETCH goes on waiting.
     ended: CancellationToken,
 }
 
@@ -85,7 +85,7 @@ impl Answers {
         }
     }
 
-    /// Processes the queued work until the queue is closed, the client sends QUIT, or the client is gone.
+    /// Processes the queued work until the queue is closed, or the client sends QUIT or disconnects.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Queued>) -> io::Result<()> {
         let mut commits = self.store.commits();
         let mut behind = false;
@@ -100,8 +100,8 @@ impl Answers {
                 }
             }
             // After a SUBSCRIBE, nothing is pushed while further commands are queued, because they may be the other
-            // SUBSCRIBEs of the same consumer. This way, a persistent consumer of several patterns receives all records
-            // that it has not acknowledged in the order of their offsets.
+            // SUBSCRIBEs of the same consumer. This way, a persistent consumer of several patterns receives all its
+            // unacknowledged records in offset order.
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;

@@ -1,8 +1,8 @@
-//! Selects the lines that the subscriptions of one connection must receive.
+//! Selects the MESSAGE lines that match the subscriptions of one connection.
 //!
-//! [`Due::show`] selects the same records in a simpler way, by checking each of them. This module sends ranges of lines
-//! that were made for all subscribers ([`SharedLines`]), and checks each topic only once. A test compares the results
-//! of both.
+//! This module sends ranges of lines that were made once for all subscribers ([`SharedLines`]), and checks each topic
+//! only once. [`Due::show`] selects the same records in a simpler way, by checking each record. A test compares the
+//! results of both.
 
 use aklight_common::Offset;
 use aklight_store::reading::{Due, Live, Pushed};
@@ -11,17 +11,17 @@ use aklight_store::{Access, StoreError};
 use super::outbox::Outbox;
 use super::shared::{BatchLines, Numbers, SharedLines};
 
-/// What one connection remembers about the topics of the lines that it has checked.
+/// One connection's cache of which topics match its subscriptions.
 #[derive(Default)]
 pub(super) struct DueLines {
     decided: Decided,
-    // The numbers of the topics in batches that only this connection is expected to read. In all other batches, topics
-    // have the numbers that `SharedLines` gives them.
+    // Assigns numbers to the topics of batches that no other connection is expected to read. In all other batches,
+    // topics get their numbers from `SharedLines`.
     numbers: Numbers,
 }
 
 impl DueLines {
-    /// Writes the lines that this connection must receive to `out`, from about one read of each partition.
+    /// Reads each partition about once, and writes the lines that match this connection's subscriptions to `out`.
     ///
     /// # Errors
     /// When the log cannot be read at all.
@@ -81,7 +81,8 @@ impl DueLines {
 /// Whether the connection has a subscription for a topic, by the number of the topic.
 #[derive(Default)]
 struct Decided {
-    /// The numbering of topics, and the number of changes to the subscriptions, for which `wanted` is valid.
+    /// The id of the topic numbering and the count of subscription changes when `wanted` was filled. `wanted` is valid
+    /// only while both are unchanged.
     state: Option<(u64, u64)>,
     wanted: Vec<Option<bool>>,
 }
@@ -129,7 +130,7 @@ mod tests {
     use super::super::shared::tests::{batch, records};
     use super::*;
 
-    /// A socket that accepts at most this many bytes of each write.
+    /// A fake socket. Its first field is the maximum number of bytes that it accepts in one write.
     struct Taking(usize, Arc<Mutex<Vec<u8>>>);
 
     impl AsyncWrite for Taking {
@@ -197,14 +198,15 @@ mod tests {
                 let end = batch.header.end_offset();
                 let due = |from| live.due(partition, from, end, &met);
                 let shown = due(from).show(&batch, &mut show).expect("decodes");
-                // In the second round, the lines exist already, and are sent.
+                // The first pass only creates the lines. The second pass finds them cached and sends
+                // them.
                 for is_sent in [false, true] {
                     let lines = shared.of((partition, false), &batch, end, &mut due_lines.numbers);
                     if is_sent {
                         let lines = lines.expect("decodes");
                         let (mut sent, mut from) = (0, from);
                         while from < end {
-                            // With costly patterns, the search stops in the middle of a batch.
+                            // If patterns are expensive to match, `share` stops in the middle of a batch.
                             met.set(if is_costly { MET_MAX } else { 0 });
                             let (more, upto) = due_lines.share(&due(from), &lines, &mut out);
                             prop_assert!(upto > from);

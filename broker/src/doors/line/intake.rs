@@ -18,7 +18,7 @@ use super::refusal;
 use super::run::{ProducedRun, RunBuilder};
 use crate::places::Place;
 
-/// The maximum number of bytes in one read of the socket, at first.
+/// The initial limit on the number of bytes in one read of the socket.
 const READ_BYTES: usize = 64 << 10;
 
 /// The maximum number of bytes in one read. Reads grow up to this size as long as the client fills each of them. Large
@@ -31,8 +31,8 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// broker stops reading, and TCP makes the client wait.
 const OWN_BYTES_MIN: usize = 1 << 20;
 
-/// The maximum number of work items that may wait for their replies. The memory for their lines is limited by a budget
-/// of bytes. This number limits the other memory that they need.
+/// The maximum number of work items that may wait for their replies. A separate byte budget limits the memory for
+/// their lines. This count limits the rest of their memory.
 pub(super) const WORK_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
@@ -42,7 +42,8 @@ pub type Reading = Box<dyn AsyncRead + Send + Sync + Unpin>;
 pub(super) enum Work {
     /// Records that are being stored.
     Produced(ProducedRun),
-    /// The line of a command that is executed when its turn comes. It was decoded once before, so it is valid.
+    /// The line of a command that is executed after the commands before it. The line was already decoded once, so it
+    /// is valid.
     Command(Bytes),
     /// A refused line.
     Refused(WireError),
@@ -68,7 +69,7 @@ pub(super) struct Intake {
     may_have_headers: bool,
     run: RunBuilder,
     place: Arc<Place>,
-    // Cancelled when no more replies are sent, or the client is gone.
+    // Cancelled when no more replies are sent, or the client has disconnected.
     ended: CancellationToken,
     // The permit to receive a line that is longer than one read. It is held while the line arrives.
     long_line: Option<Place>,
@@ -248,8 +249,8 @@ impl Intake {
         if quits { Err(Ended) } else { Ok(()) }
     }
 
-    /// Queues a refusal as the reply to the current line. If records from the same read come before it, it is added to
-    /// them, so that the replies stay in order. Otherwise it is a work item of its own.
+    /// Queues an error as the reply to the current line. If records from the same read precede the line, the error is
+    /// queued with those records, so that the replies stay in order. Otherwise it becomes a work item of its own.
     async fn queue_refusal(&mut self, error: WireError) -> Result<(), Ended> {
         if self.run.is_empty() {
             return self.queue(Work::Refused(error), 0).await;

@@ -35,11 +35,11 @@ use crate::places::{Noting, Place, Places};
 /// once, the kernel could discard the last reply, because there may be input that was not read.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The maximum number of refused connections that stay open for `LINGER` at the same time. Any others receive the
-/// reason and are closed immediately.
+/// The maximum number of refused connections that stay open for `LINGER` at the same time. Further refused connections
+/// receive the error message and are closed immediately.
 const REFUSALS_MAX: usize = 64;
 
-/// How long no connection is accepted after an accept has failed because files or memory ran out.
+/// The pause before the next `accept` after one has failed because file descriptors or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long clients have to read the replies that are due when the broker shuts down. This is within the ten seconds
@@ -68,7 +68,7 @@ pub async fn turn_away(listener: Arc<TcpListener>) -> Infallible {
     );
     loop {
         match listener.accept().await {
-            // The client may be gone already. Then it does not need the reason.
+            // Errors are ignored. A client that has already disconnected does not need the error message.
             Ok((socket, _)) => drop(say_and_close(socket, error.clone())),
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
@@ -101,7 +101,7 @@ pub async fn serve(
         }
         let Some(place) = places.take(peer.ip()) else {
             store.stats().connections_refused.inc();
-            // The client may be gone already. Then it does not need the reason.
+            // Errors are ignored. A client that has already disconnected does not need the error message.
             if let Ok(refused) = refuse(socket, connections_max)
                 && let Ok(place) = refusals.clone().try_acquire_owned()
             {
@@ -143,7 +143,7 @@ async fn converse_on(socket: TcpStream, door: Arc<LineDoor>, place: Place) -> io
 /// broker closes it to make room for another client.
 ///
 /// # Errors
-/// When the client is gone, or was cut off ([`io::ErrorKind::TimedOut`]).
+/// When the client has disconnected, or the broker has cut it off ([`io::ErrorKind::TimedOut`]).
 pub async fn converse(
     reading: Reading,
     writing: Writing,
@@ -177,8 +177,8 @@ pub async fn converse(
     answered
 }
 
-/// Waits until the broker needs the place of a connection for another client. Then ends the connection, and gives it
-/// time to send the reason.
+/// Waits until the broker evicts this connection to make room for another client. Then ends the connection, and gives
+/// it time to tell its client why.
 async fn outstay(place: &Place, ended: &CancellationToken) {
     place.lost().cancelled().await;
     ended.cancel();

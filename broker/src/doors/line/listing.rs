@@ -38,7 +38,7 @@ pub enum ListingError {
     /// The command is refused, and the client is told the reason.
     #[error(transparent)]
     Refused(#[from] WireError),
-    /// The client is gone.
+    /// The client has disconnected.
     #[error(transparent)]
     Gone(#[from] std::io::Error),
 }
@@ -49,10 +49,10 @@ impl From<StoreError> for ListingError {
     }
 }
 
-/// Answers a FETCH, which reads records from an offset on.
+/// Answers a FETCH, which reads records starting at an offset.
 ///
 /// # Errors
-/// When it is refused, or the client is gone.
+/// When the command is refused, or the client has disconnected.
 pub async fn fetch(
     store: &Access,
     request: &FetchRequest,
@@ -173,7 +173,7 @@ pub fn message<'a>(partition: PartitionId, offset: Offset, record: &Record<'a>) 
 /// Answers a LAST, which reads the newest record of each topic.
 ///
 /// # Errors
-/// When the log cannot be read, or the client is gone.
+/// When the log cannot be read, or the client has disconnected.
 pub async fn last(store: &Access, pattern: &Pattern, out: &mut Outbox) -> Result<(), ListingError> {
     store.before_reading(None).await;
     let mut count = 0;
@@ -193,7 +193,7 @@ pub async fn last(store: &Access, pattern: &Pattern, out: &mut Outbox) -> Result
 /// Answers a TOPICS, which lists topics and the number of their records.
 ///
 /// # Errors
-/// When the client is gone.
+/// When the client has disconnected.
 pub async fn topics(
     store: &Access,
     pattern: &Pattern,

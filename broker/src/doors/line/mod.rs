@@ -56,10 +56,10 @@ pub struct LineDoor {
     limits: Limits,
     /// The MESSAGE lines that are made once and sent to many subscribers.
     lines: Arc<SharedLines>,
-    /// The permits for long lines. A connection needs one when it has received 64 KiB of a line without its end. It
-    /// keeps the permit until the line is complete. The number of permits is limited, so that all these lines together
-    /// use about [`LONG_LINES_BYTES`] at most. There are always at least two permits. Two lines stay within the limit
-    /// too, because the broker accepts no `--max-line` above half of it.
+    /// The permits for long lines. A connection needs a permit when it has received 64 KiB of a line without its end,
+    /// and keeps it until the line is complete. The number of permits is limited, so that all these lines together use
+    /// about [`LONG_LINES_BYTES`] at most. There are always at least two permits. Two lines stay within that limit too,
+    /// because `--max-line` can be at most half of the limit.
     long_lines: Arc<Places>,
 }
 

@@ -16,15 +16,15 @@ use tokio::time::timeout;
 
 use super::lines::{WantedRecords, Written};
 
-/// While a long reply is being made, its lines are collected and written whenever there are this many bytes. With so
-/// many bytes in one write, the system call costs only a small part of a microsecond for each line.
+/// The number of buffered bytes at which part of a long reply is written to the socket. With writes of this size, the
+/// system call costs only a small fraction of a microsecond for each line.
 const LARGE: usize = 64 << 10;
 
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.
 const KEPT: usize = 256 << 10;
 
-/// The minimum length, in bytes, of lines that are sent without being copied because other clients receive them too. It
-/// is faster to copy shorter ones.
+/// Lines that other clients receive too are sent from a shared buffer if they are at least `SHARED_MIN` bytes long in
+/// total. It is faster to copy shorter ranges.
 const SHARED_MIN: usize = 4 << 10;
 
 /// The maximum number of buffers in one vectored write: Linux's `IOV_MAX`.
@@ -45,7 +45,8 @@ pub struct Outbox {
     /// The output of this connection only. It begins at `start`.
     bytes: Vec<u8>,
     start: usize,
-    /// The lines that other clients receive too, each with the position in `bytes` before which it is sent.
+    /// The lines that other clients receive too. Each range of lines is paired with the position in `bytes` at which it
+    /// is inserted into the output.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
     stalled_max: Duration,
@@ -127,7 +128,7 @@ impl Outbox {
     /// Writes the collected output if it is at least `LARGE` bytes long.
     ///
     /// # Errors
-    /// When the client is gone, or was cut off.
+    /// When the client has disconnected, or was cut off because it does not read.
     pub async fn flush_when_large(&mut self) -> io::Result<()> {
         if self.len() < LARGE {
             return Ok(());
@@ -138,7 +139,7 @@ impl Outbox {
     /// Writes the collected output.
     ///
     /// # Errors
-    /// When the client is gone, or was cut off ([`io::ErrorKind::TimedOut`]).
+    /// When the client has disconnected, or was cut off because it does not read ([`io::ErrorKind::TimedOut`]).
     pub async fn flush(&mut self) -> io::Result<()> {
         self.end_acks();
         let mut written = 0;
@@ -272,8 +273,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_is_cut_off_in_a_shared_line_finds_its_rest() {
-        // The client accepts this many bytes of the lines. In two of the cases, they end within a
-        // line.
+        // The client accepts `taken` bytes of the lines. In two of the cases, these bytes end in
+        // the middle of a line.
         for taken in [6_005, 6_010, 9_999] {
             let (mut client, socket) = duplex(3 + taken);
             let mut out = Outbox::new(Box::new(socket), STALLED_MAX);

@@ -20,7 +20,8 @@ pub(super) enum Slot {
     Refused,
 }
 
-/// The received bytes that contain the lines of a run. Replies take the names of topics from here.
+/// The received bytes that contain the PRODUCE lines of one socket read. Replies take their topic names from these
+/// bytes.
 #[derive(Clone, Default)]
 pub(super) struct RunText(Bytes);
 
@@ -56,11 +57,11 @@ pub(super) struct ProducedRun {
     pub(super) tickets: Vec<Ticket>,
 }
 
-/// The PRODUCE commands of one read (a run), to which further ones are still being added.
+/// Collects the PRODUCE commands that arrive in one read of the socket (a run).
 pub(super) struct RunBuilder {
     text: RunText,
     slots: Vec<Slot>,
-    // The number of commands in the previous run.
+    // The number of PRODUCE commands in the previous run (the commands of one socket read).
     slots_before: usize,
     refusals: Vec<WireError>,
     writer: Writer,

@@ -34,19 +34,20 @@ const KEPT_BYTES_MAX: usize = 2 << 20;
 /// for a batch goes through all of them.
 const KEPT_MAX: usize = 64;
 
-/// The maximum number of topics that are numbered at once. When it is reached, a new numbering begins.
+/// The maximum number of topics that have a number at the same time. At this limit, all numbers are discarded and
+/// assigned anew.
 const NUMBERS_MAX: usize = 16 << 10;
 
 /// The maximum size of a batch whose lines are kept, in bytes. Other subscribers wait while the lines are made, which
 /// takes about as long as a system call.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The maximum distance of a batch from the end of the log, in records, for its lines to be kept. Subscribers that are
-/// further behind are each at a different position.
+/// The lines of a batch are cached only if the batch is within `NEAR_RECORDS` records of the end of the log.
+/// Subscribers that are further behind are each at a different position, so they could not share lines.
 const NEAR_RECORDS: u64 = 16 << 10;
 
-/// The number of bytes by which a line is usually longer than its record in the batch. A batch contains the name of
-/// each topic only once.
+/// The usual difference, in bytes, between the size of a MESSAGE line and the size of its record in the batch. The
+/// line is longer because a batch contains the name of each topic only once.
 const LINE_BYTES: usize = 48;
 
 /// The lines of a batch's records.
@@ -113,7 +114,7 @@ struct KeptLines {
     numbers: Numbers,
 }
 
-/// Counts as one subscriber until it is dropped.
+/// A guard that counts as one subscriber of the shared lines until it is dropped.
 pub struct Subscriber(Arc<SharedLines>);
 
 impl Drop for Subscriber {
@@ -184,14 +185,14 @@ impl KeptLines {
     }
 }
 
-/// Gives each topic a number, by which a subscriber remembers whether it wants the topic.
+/// Gives each topic a number. A subscriber uses the number as an index to cache whether it wants the topic.
 pub struct Numbers {
     of: HashMap<Box<[u8]>, u32, RandomState>,
     /// Identifies this numbering. The same number can mean another topic in another numbering.
     numbering: u64,
 }
 
-/// The number of topic numberings that were created so far in this process. Each gets its own id from it.
+/// Counts the `Numbers` tables created in this process. Each table takes its unique id from this counter.
 static NUMBERINGS: AtomicU64 = AtomicU64::new(0);
 
 impl Default for Numbers {

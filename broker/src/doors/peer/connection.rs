@@ -34,8 +34,8 @@ use tonic::codegen::Service;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_EVERY, SILENCE_MAX, STREAM_WINDOW};
 
-/// The maximum time for resolving a name, and again for connecting to one of its addresses. The kernel repeats a lost
-/// first packet only after a second, and by then it is better to start a new attempt.
+/// The time limit for resolving a name. The same limit applies separately to connecting to one of its addresses. The
+/// kernel retransmits a lost first packet only after a second, and by then it is better to start a new attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of bytes of a stream that are buffered before they are sent.
@@ -120,8 +120,8 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
 /// Sets the socket options that both ends of a connection need.
 pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    // Without this option, the kernel repeats unconfirmed data for a quarter of an hour, with ever longer pauses. So it
-    // would notice late that a network works again.
+    // Without this option, the kernel retransmits unacknowledged data for a quarter of an hour, with ever longer
+    // pauses. It would therefore be slow to notice that the network works again.
     SockRef::from(socket).set_tcp_user_timeout(Some(SILENCE_MAX))
 }
 

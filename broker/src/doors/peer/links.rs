@@ -22,11 +22,11 @@ use super::connection::{Caller, Connection};
 use super::wire::peer_client::PeerClient;
 
 /// The maximum number of connections (links) at once: four to each of sixteen brokers, one for each class of messages.
-/// A further one replaces the one that has not been used for the longest time, for example that of a removed broker.
+/// At this limit, a new connection replaces the least recently used one, for example that of a removed broker.
 const LINKS_MAX: usize = 64;
 
-/// A connection is dropped when this number of messages in a row got no reply in time. If the messages are heartbeats,
-/// this takes about a second. A broker that is only slow replies to some messages in time, so its connection is kept.
+/// The number of consecutive timeouts after which a connection is dropped. If the messages are heartbeats, this takes
+/// about a second. A broker that is only slow replies to some messages in time, so its connection is kept.
 const TIMEOUTS_MAX: u32 = 4;
 
 /// A connection to one broker, for one class of messages (lane).
@@ -47,8 +47,8 @@ pub(super) struct Links {
 #[derive(Default)]
 struct Open {
     links: HashMap<(String, Lane), Used>,
-    /// Counts the uses of all links. Each link keeps the count of its last use (`last`), so the link with the lowest
-    /// one has been unused for the longest time.
+    /// A counter that is incremented whenever a connection (link) is used. Each link stores in `last` the value at its
+    /// latest use, so the link with the lowest value is the least recently used.
     now: u64,
 }
 

@@ -41,13 +41,13 @@ pub use server::{PeerDoor, converse, serve};
 /// those, only the cluster's name has no fixed length.
 const WIRE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (4 << 10);
 
-/// The maximum number of bytes of one stream that are sent before the other side has read them. A read for replication
-/// is about 1 MiB, so the next reads are on their way while the other side writes one. With a round-trip time of 50 ms,
-/// this still allows 80 MB/s.
+/// The maximum number of bytes of one stream that are sent before the other side has read them. Replication sends the
+/// log in chunks of about 1 MiB, so the next chunks are in transit while the other side writes one. With a round-trip
+/// time of 50 ms, this still allows 80 MB/s.
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// The maximum number of unread bytes of all streams of a connection together. Eight streams that have stopped can fill
-/// it.
+/// The maximum number of unread bytes of all streams of a connection together. Eight stalled streams are enough to
+/// reach this limit.
 const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
 /// The maximum size of an HTTP/2 frame in bytes. With the default of 16 KiB, each MiB would need 64 frames.

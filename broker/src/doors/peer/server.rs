@@ -54,7 +54,7 @@ const STREAMS_MAX: u32 = 1024;
 /// How long a new connection may stay open until the complete header of its first message has arrived.
 const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long no connection is accepted after an accept failed because file handles or memory ran out.
+/// The pause before the next `accept` after one has failed because file descriptors or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a shutdown waits for messages that are being answered. A longer wait is not useful, because other brokers
@@ -70,7 +70,8 @@ pub struct PeerDoor {
 }
 
 impl PeerDoor {
-    /// Creates a door that passes messages to `handler` until `stopping` is cancelled.
+    /// Creates the server state for connections from other brokers. Their messages are passed to `handler` until
+    /// `stopping` is cancelled.
     #[must_use]
     pub fn new(handler: Arc<dyn PeerHandler>, stopping: CancellationToken) -> Self {
         Self { handler, stopping, first_message_max: FIRST_MESSAGE_MAX }
@@ -200,7 +201,8 @@ pub async fn converse(
                 connection.as_mut().graceful_shutdown();
             }
         }
-        // The time for the first message is over, or the broker is stopping. A connection without a message is closed.
+        // Either the time limit for the first message has expired, or the broker is stopping. In both cases, the
+        // connection is closed if it has not sent a message yet.
         if !heard.load(Ordering::Relaxed) {
             return Ok(());
         }

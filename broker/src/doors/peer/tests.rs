@@ -26,7 +26,7 @@ use super::links::Links;
 use super::server::serve_with;
 use super::{GrpcTransport, STREAM_WINDOW, serve, wire};
 
-/// The time limit for each step of these tests. A step that reaches it would never end.
+/// The time limit for each step of these tests. A step that takes longer is assumed to hang.
 const FOR_EVER: Duration = Duration::from_secs(30);
 
 const MIB: usize = 1 << 20;
@@ -498,7 +498,8 @@ async fn strangers_who_say_nothing_do_not_keep_brokers_out() {
     }
     assert!(ask(&transport, &peer, say("still there")).await.is_ok(), "it keeps its place");
     assert!(ask(&GrpcTransport::new(), &peer, say("a new one")).await.is_ok());
-    // A connection on which only Hello messages were sent still counts as that of a stranger.
+    // A connection that has sent only Hello messages is not trusted as a broker's connection, so it
+    // cannot displace one.
     let mut answers =
         open(&transport, &peer, stream::iter([say("one")]).chain(stream::pending())).await;
     assert!(answers.next().await.expect("an answer").is_ok());
@@ -532,8 +533,8 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
     let _ = timeout(FOR_EVER, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
-    // The connection of `quiet` was made before that of `silent`. If the time limit also applied to
-    // it, the broker would have closed it first.
+    // `quiet` connected before `silent`. If the time limit also applied to `quiet`, the broker
+    // would have closed that connection first.
     sender.send(say("still there?")).await.expect("taken");
     assert!(quiet.next().await.expect("an answer").is_ok());
 }

@@ -18,13 +18,13 @@ use crate::top::figures::duration;
 use crate::top::rows::Tone;
 use crate::watchers::{NOBODY, Watcher, muted};
 
-/// The number of lines for the selected alert, including the line above it.
+/// The height, in lines, of the area that shows the full text of the selected alert, including the separator line.
 const TEXT_LINES: u16 = 4;
 
 /// The maximum width of the column of rule names.
 const RULE_WIDTH_MAX: usize = 24;
 
-/// The positions of the columns that hold names.
+/// The indexes of the table columns RULE and ABOUT, which hold names that may have to be shortened.
 const RULE: usize = 2;
 const ABOUT: usize = 3;
 

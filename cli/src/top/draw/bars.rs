@@ -28,8 +28,9 @@ pub fn bar(theme: Theme, share: f64, width: u16) -> Vec<Span<'static>> {
     vec![Span::styled(used, theme.share(share)), Span::styled(free, theme.track())]
 }
 
-/// Returns a curve that is one line high. The highest glyph stands for the highest value, or for `least` if all values
-/// are lower. This glyph is an eighth lower than the line, so that curves in adjacent lines do not touch.
+/// Returns a sparkline, a chart that is one text line high. The tallest glyph stands for the highest value, or for
+/// `least` if all values are lower. The tallest glyph fills seven eighths of the line, so that sparklines in adjacent
+/// lines do not touch.
 pub fn sparkline(peaks: &[Option<f64>], least: f64, style: Style) -> Span<'static> {
     let top = peaks.iter().flatten().copied().fold(least, f64::max);
     let glyph = |peak: &Option<f64>| match peak {

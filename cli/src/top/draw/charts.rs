@@ -11,8 +11,8 @@ use super::theme::Theme;
 use crate::top::figures;
 use crate::top::series::Series;
 
-/// The lowest values for the top of an axis. They keep small values low in the chart, so that an idle container does
-/// not look busy.
+/// The minimum values for the top of the vertical axis. They keep small values near the bottom of the chart, so that an
+/// idle container does not look busy.
 const PERCENT_LEAST: f64 = 5.0;
 const BYTES_LEAST: f64 = 1024.0;
 
@@ -79,7 +79,7 @@ pub fn draw(theme: Theme, picture: Picture<'_>, now_ms: u64, frame: &mut Frame<'
         .collect();
     let highest = pieces.iter().flat_map(|(points, _)| points).map(|(_, y)| *y).fold(0.0, f64::max);
     let top = picture.scale.top(highest);
-    // The axis does not go beyond the value for the whole resource, unless a sample is higher.
+    // The top of the axis is limited to `most`, the value for full use of the resource, unless a sample is higher.
     let top = picture.most.filter(|most| highest <= *most).map_or(top, |most| top.min(most));
     let datasets = pieces
         .iter()
@@ -131,7 +131,7 @@ fn pieces(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<(f
     pieces
 }
 
-/// Returns the next round number whose half is round as well.
+/// Rounds a value up to a round number, such as 40 or 60, whose half is also suitable as an axis label.
 fn round_up(value: f64) -> f64 {
     let unit = 10_f64.powf(value.max(f64::MIN_POSITIVE).log10().floor());
     let steps = [1.0, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0, 10.0];

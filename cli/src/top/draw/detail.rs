@@ -21,16 +21,19 @@ use crate::top::series::Series;
 const FACT_LINES: u16 = 3;
 const EVENT_LINES: u16 = 6;
 
-/// The number of glyphs for the last minute: one for each second, or one for every two seconds if there is less room.
+/// The widths, in characters, of the small chart that shows the minute before an event: one character for each second,
+/// or one for every two seconds on a narrow screen.
 const GLYPHS: [usize; 2] = [60, 30];
 
-/// The minimum width of the screen at which there is one glyph for each second.
+/// The minimum screen width at which the chart of the minute before an event has one character for each second.
 const WIDTH_LONG: u16 = 130;
 
-/// The width of the metric's name and its highest value, which are printed before and after the glyphs.
+/// The width of the texts beside the chart of the minute before an event: the metric's name on the left, and its
+/// highest value on the right.
 const BESIDE_GLYPHS: usize = 11;
 
-/// The longest time between two samples, and between two means per minute (rollups), that a curve still connects.
+/// The longest gaps that a chart still draws a line across: between two samples, and between two means per minute
+/// (rollups).
 const SAMPLE_GAP_MS: u64 = 15_000;
 const ROLLUP_GAP_MS: u64 = 180_000;
 

@@ -37,10 +37,10 @@ const SHAPES: [Shape; 4] = [
 /// The longest name for which a layout has to leave room.
 const NAME_WIDTH: usize = 30;
 
-/// The time that one glyph of the curve stands for.
+/// The time span that one character of a host's sparkline covers.
 const SPAN_MS: u64 = 5_000;
 
-/// The lowest percentage that the full height of a curve stands for. It keeps the curves of idle hosts low.
+/// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle hosts flat.
 const PERCENT_LEAST: f64 = 10.0;
 
 /// Returns the number of lines that the hosts take.

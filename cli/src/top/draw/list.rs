@@ -15,16 +15,16 @@ use crate::top::container::Flow;
 use crate::top::figures::{bytes, duration, percent};
 use crate::top::rows::{self, Column, Tone};
 
-/// How far back the curve goes, whatever its width.
+/// The time span that a container's sparkline covers, independent of the sparkline's width.
 const CURVE_MS: u64 = 60_000;
 
-/// The lowest percentage that the full height of a curve stands for. It keeps the curves of idle containers low.
+/// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle containers flat.
 const PERCENT_LEAST: f64 = 5.0;
 
 /// The maximum width to which the columns of names and images grow.
 const NAME_WIDTH_MAX: usize = 40;
 
-/// The maximum width of a curve, which is one glyph for every two seconds of the minute.
+/// The maximum width of a sparkline. A sparkline covers one minute, so at this width each character covers two seconds.
 const CURVE_WIDTH_MAX: u16 = 30;
 
 /// The content of a column.

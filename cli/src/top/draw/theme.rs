@@ -18,7 +18,7 @@ const CURVE: Color = Color::Indexed(73);
 const BLOCKS: Color = Color::Indexed(67);
 const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
 
-/// The shares of a resource at which its use is coloured as a warning, and as a problem.
+/// The used fractions of a resource from which the value is shown in the warning colour and in the problem colour.
 const SHARE_WARN: f64 = 0.7;
 const SHARE_BAD: f64 = 0.9;
 
@@ -58,7 +58,7 @@ impl Theme {
         self.fg(CURVE)
     }
 
-    /// Returns the style of curves that are one line high. They are filled, so a bright colour would be too strong.
+    /// Returns the style of sparklines. They consist of filled blocks, so a bright colour would be too strong.
     pub fn blocks(self) -> Style {
         self.fg(BLOCKS)
     }

@@ -11,9 +11,9 @@
 //! acknowledge those older records, which the caller has not seen. So no acknowledgement is sent for offsets up to such
 //! a record. The acknowledgement of a later record, which arrives in order, covers them.
 //!
-//! An ACK covers all offsets of its partition up to its own, so only the highest one of each partition is kept. However
-//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant for each partition: durable ≤ on
-//! the way ≤ queued, as far as they exist.
+//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition is kept. However
+//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant for the offsets of each partition:
+//! durable ≤ on the way ≤ queued. A state that holds no offset is left out of this comparison.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +34,8 @@ pub(super) struct Acks {
 }
 
 impl Acks {
-    /// Queues an acknowledgement. Returns false, and queues nothing, if the offset is already covered or must not be
-    /// acknowledged.
+    /// Queues an acknowledgement. Returns false, and queues nothing, if an earlier acknowledgement includes the
+    /// offset, or if acknowledging the offset could skip records that the caller has not seen (`ran_ahead`).
     pub(super) fn ack(&mut self, topic: &Topic, offset: Offset, partition: PartitionId) -> bool {
         let covered = self.highest(partition).max(self.ran_ahead.get(&partition).copied());
         if covered.is_some_and(|covered| covered >= offset) {
@@ -82,8 +82,9 @@ impl Acks {
         }
     }
 
-    /// Drops the sent batch of acknowledgements, because the broker refused one of them for good. Its error does not
-    /// say which one. So the others do not count as durable either, until their partition is acknowledged again.
+    /// Drops the sent batch of acknowledgements, because the broker refused one of them permanently. The broker's error
+    /// does not say which one. So no acknowledgement of the batch counts as durable until its partition is acknowledged
+    /// again.
     pub(super) fn refused(&mut self) {
         self.on_the_way.clear();
     }

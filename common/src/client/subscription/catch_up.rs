@@ -21,8 +21,8 @@ use crate::client::values::{FetchRequest, Fetched};
 use crate::wire::ErrorCode;
 use crate::{Offset, PartitionId};
 
-/// The maximum number of records that may be pushed between the replies to the SUBSCRIBEs of a consumer that is not
-/// persistent. The SUBSCRIBEs are sent in one packet, so there are usually only a few.
+/// The maximum number of pushed records that a non-persistent consumer buffers while it waits for the replies to its
+/// SUBSCRIBEs. The SUBSCRIBEs are sent in one packet, so there are usually only a few such records.
 const HELD_MAX: usize = 65_536;
 
 /// The number of records that one FETCH asks for when the client fetches records that it missed. They are all in memory
@@ -69,7 +69,8 @@ impl Task {
         Ok(())
     }
 
-    /// Fetches and delivers the records from the current positions to the end of the log.
+    /// Fetches and delivers the missed records, from the first undelivered offset of each partition to the end of
+    /// the log.
     async fn catch_up(&mut self, broker: &str) -> Result<(), String> {
         let Progress::Live(live) = &self.progress else { return Ok(()) };
         let mut config = self.config.clone();

@@ -1,4 +1,4 @@
-//! One connection of a subscription: the requests that were sent on it, and the request that each line answers.
+//! One connection of a subscription. It keeps the requests that were sent, and matches each reply with its request.
 //!
 //! The broker replies in the order of the requests and pushes records between the replies. So a line is either a record
 //! or the reply to the oldest request. An ACK gets a reply only when it is refused. The PING after each batch of ACKs
@@ -70,7 +70,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Returns a connection on which a reply may take as long as `patience`.
+    /// Creates a connection. `patience` is the timeout for a reply.
     pub(super) fn new(stream: TcpStream, reply_bytes_max: usize, patience: Duration) -> Self {
         let cutter = LineCutter::new(reply_bytes_max);
         Self { stream, cutter, out: BytesMut::new(), questions: VecDeque::new(), patience }
@@ -201,7 +201,8 @@ impl Connection {
         };
         match timeout(self.patience, io).await {
             Ok(done) => done.map_err(|error| error.to_string()),
-            // Nothing was read because the caller is slow. That is not an error of the broker.
+            // Reading was turned off because the caller is slow to take records. So the timeout is not the broker's
+            // fault.
             Err(_) if !reads => Ok(()),
             Err(_) if self.questions.is_empty() => {
                 self.ask(&Command::Cluster, Some(Request::Life));

@@ -28,14 +28,14 @@ pub(super) enum Progress {
 /// The records that a persistent consumer has received.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// The offsets of the delivered records, as far as they are above the highest acknowledged offset.
+    /// The offsets of the records that were delivered but are not acknowledged yet, by partition.
     delivered: BTreeMap<PartitionId, BTreeSet<Offset>>,
     count: usize,
 }
 
 impl Seen {
-    /// Forgets the records up to `offset`. This is safe because the broker gets the acknowledgement before it is asked
-    /// for records again.
+    /// Forgets the delivered records up to `offset`. The broker will not send them again, because after a
+    /// reconnection the client sends the acknowledgement before it subscribes.
     pub(super) fn acknowledged(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(delivered) = self.delivered.get_mut(&partition) {
             let kept = delivered.split_off(&offset.next());
@@ -44,7 +44,7 @@ impl Seen {
         }
     }
 
-    /// Notes a record. Returns false if the caller already has it.
+    /// Marks a record as delivered. Returns false if it was delivered before.
     pub(super) fn note(&mut self, message: &Message) -> bool {
         let delivered = self.delivered.entry(message.partition).or_default();
         if delivered.contains(&message.offset) {
@@ -94,7 +94,7 @@ impl Positions {
         &self.patterns[number].0
     }
 
-    /// Notes a pushed record. Returns false if the caller already has it.
+    /// Marks a record that the broker pushed as delivered. Returns false if it was delivered before.
     pub(super) fn note_pushed(&mut self, message: &Message) -> bool {
         let fresh = self.is_fresh(message);
         for (pattern, positions) in &mut self.patterns {
@@ -105,8 +105,9 @@ impl Positions {
         fresh
     }
 
-    /// Notes a record that was fetched for one pattern. Only the position of this pattern moves, because earlier
-    /// records of the other patterns may still be missing. Returns false if the caller already has the record.
+    /// Marks a record that was fetched for the pattern with the index `number` as delivered. Only the position of
+    /// this pattern moves, because earlier records of the other patterns may still be missing. Returns false if the
+    /// record was delivered before.
     pub(super) fn note_fetched(&mut self, number: usize, message: &Message) -> bool {
         let fresh = self.is_fresh(message);
         self.fetched_up_to(number, message.partition, message.offset.next());
@@ -169,7 +170,7 @@ mod tests {
         positions.registered(&[(P, Offset(10))]);
         assert!(positions.note_pushed(&message("a/x", 10)));
         assert!(!positions.note_pushed(&message("a/x", 10)));
-        // These records were not pushed: 11 b/x, 12 a/x, 13 a/y.
+        // The broker did not push these records, so they are fetched: offset 11 (`b/x`), 12 (`a/x`), 13 (`a/y`).
         assert!(positions.note_fetched(0, &message("a/x", 12)));
         assert!(positions.note_fetched(0, &message("a/y", 13)));
         positions.fetched_up_to(0, P, Offset(14));

@@ -148,8 +148,8 @@ impl EmailArgs {
 }
 
 impl EmailArgs {
-    /// Returns the name for the greeting (EHLO). Returns `None` if the path of the server's address contains the name,
-    /// because lettre reads it from there.
+    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the path of the server's URL contains that
+    /// name, because the mail library (lettre) then reads it from the URL.
     fn hello(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
         if let Some(name) = given(&self.smtp_hello) {
             let name = name.trim().to_owned();
@@ -265,7 +265,7 @@ fn unsent(error: &lettre::transport::smtp::Error) -> Failure {
     if let Some(reason) = distrusted("the mail server", &cause) {
         Failure::Permanent { reason }
     } else if error.is_client() {
-        // The server does not support what the settings ask for.
+        // The mail server does not support a feature that the user's settings require.
         Failure::Permanent { reason: format!("the mail server cannot be used: {cause}") }
     } else if error.is_permanent() {
         Failure::Permanent { reason: format!("the mail server refuses the mail: {cause}") }

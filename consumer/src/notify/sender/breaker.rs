@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-/// Decides whether requests are allowed, by the failures of earlier requests.
+/// A circuit breaker: blocks requests for a while after several requests in a row have failed.
 #[derive(Debug)]
 pub struct Breaker {
     failures: u32,
@@ -51,7 +51,7 @@ impl Breaker {
         self.open_until_ms.take().is_some()
     }
 
-    /// Records a failed request. If no more requests are allowed because of it, returns for how long.
+    /// Records a failed request. If this failure opens the circuit breaker, returns how long requests are blocked.
     pub fn failure(&mut self, now_ms: u64) -> Option<Duration> {
         self.failures += 1;
         let trial = self.open_until_ms.is_some();

@@ -90,8 +90,8 @@ pub struct Job {
     pub due_ms: u64,
     /// Why the last attempt failed, if the next one may succeed.
     pub trouble: Option<String>,
-    /// The time from which the message is reported as delayed, if it is not delivered; `None` if this need not be
-    /// reported any more.
+    /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
+    /// needed any more.
     pub held_up_ms: Option<u64>,
     /// The ids of the earlier messages about the same alerts to the same recipient. They are sent first, so that the
     /// end of an alert is not reported before its beginning.
@@ -152,17 +152,16 @@ impl Job {
         self.stage == Stage::Send && !self.maybe_sent
     }
 
-    /// Returns when the next request for this message is due if the delivery service accepts nothing before
-    /// `allowed_ms`. A message is given up at its maximum age, even if the delivery service accepts nothing at that
-    /// time.
+    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
+    /// accepts requests. The result may be earlier than that, because a message is given up at its maximum age.
     #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
         if self.is_untold() { due_ms.min(self.ends_ms) } else { due_ms }
     }
 
-    /// Returns why the message is given up, if it is too old to be news. `trouble` is the current problem of the
-    /// delivery service.
+    /// Returns the reason for giving up the message if it has reached its maximum age. `trouble` is the current problem
+    /// of the delivery service.
     #[must_use]
     pub fn given_up(
         &self,
@@ -315,7 +314,7 @@ mod tests {
     use super::*;
     use crate::alerts::{Alert, Destination};
 
-    /// Returns how often a message is sent if every attempt fails in this way.
+    /// Returns how many times a message is sent if every attempt fails with `failure`.
     fn attempts(failure: &Failure) -> usize {
         let patience = Patience::default();
         let notice = Notice::new(1, Destination::Console, Alert::example());

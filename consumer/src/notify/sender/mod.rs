@@ -46,8 +46,8 @@ use crate::alerts::{Alert, Notice};
 
 pub use self::patience::Patience;
 
-/// The maximum number of messages that the task has accepted and not finished. For each channel
-/// (such as e-mail), the consumer's state holds at most the same number of unsent messages.
+/// The maximum number of messages that the task has accepted and not finished. It equals the maximum number of
+/// unsent messages that the consumer's state holds for one channel, such as e-mail.
 const JOBS_MAX: usize = NOTICES_MAX;
 
 /// The number of messages that may be sent at once before the rate limit delays them.
@@ -120,8 +120,8 @@ pub struct Sender {
     paused_until_ms: u64,
     /// Why the delivery service accepts nothing at present.
     trouble: Option<String>,
-    /// The recipients to whom only templates can be sent, in the form that logs show. There are never more entries than
-    /// recipients.
+    /// The recipients to whom WhatsApp allows only template messages. Each is stored in the masked form that logs show.
+    /// The set is never larger than the list of recipients.
     outside_window: HashSet<String>,
 }
 
@@ -159,7 +159,7 @@ impl Sender {
     }
 
     /// Sends messages until `orders` is closed and every message is finished, or until the receiver of `events` is
-    /// gone.
+    /// dropped.
     pub async fn run(mut self, mut orders: mpsc::Receiver<Order>, events: mpsc::Sender<Event>) {
         let mut ended = false;
         loop {
@@ -290,8 +290,8 @@ impl Sender {
         dues.min().map(|(due_ms, _, at)| (at, due_ms))
     }
 
-    /// Makes one request to the delivery service about one message. Returns an error if the receiver of `events` is
-    /// gone.
+    /// Makes one request to the delivery service about one message. Returns an error if the receiver of `events` was
+    /// dropped.
     async fn work(&mut self, mut job: Job, events: &mpsc::Sender<Event>) -> Result<(), Gone> {
         let now_ms = self.clock.monotonic_ms();
         let id = job.notice.id;
@@ -393,7 +393,7 @@ impl Sender {
     }
 }
 
-/// The receiver of the events is gone.
+/// The error that says that the receiving end of the event channel was dropped.
 struct Gone;
 
 async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), Gone> {

@@ -16,8 +16,8 @@ pub struct Patience {
     pub backoff_max: Duration,
     /// The number of failures in a row after which no requests are made for a while (the circuit breaker opens).
     pub breaker_failures: u32,
-    /// How long no requests are made after these failures (the circuit breaker is open). The time doubles with each
-    /// failed trial.
+    /// How long no requests are made after `breaker_failures` failures in a row (the circuit breaker is open). The time
+    /// doubles whenever the first request after such a pause fails.
     pub breaker_open: Duration,
     /// The maximum time in which no requests are made after failures (the circuit breaker is open).
     pub breaker_open_max: Duration,
@@ -28,7 +28,7 @@ pub struct Patience {
     /// tried meanwhile.
     pub fallback_after: Duration,
     /// How long a run of the consumer tries to send a message. Temporary failures are retried for all of this time.
-    /// After that, the alert is no longer news, and the message becomes a dead letter.
+    /// After that, the alert is considered out of date, and the message is kept as undeliverable (a dead letter).
     pub age_max: Duration,
 }
 

@@ -184,8 +184,8 @@ impl Webhook {
 }
 
 impl Webhook {
-    /// Creates the request for Matrix, which accepts each message once. The address contains the unique name of the
-    /// message (`reference`).
+    /// Creates the request for the chat service Matrix. The URL ends with the unique name of the message (`reference`),
+    /// so that Matrix accepts the message only once.
     fn put(&self, reference: &str) -> RequestBuilder {
         let mut url = self.url.clone();
         let token = url.query_pairs().find(|(name, _)| name == "access_token");

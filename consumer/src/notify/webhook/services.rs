@@ -21,7 +21,7 @@ pub struct Service {
     pub example: &'static str,
 }
 
-/// All services. The first is for programs that users write themselves.
+/// All supported webhook services. The first entry (`json`) is for programs that users write themselves.
 pub const SERVICES: [Service; 9] = [
     Service {
         name: "json",

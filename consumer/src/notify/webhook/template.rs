@@ -8,7 +8,8 @@
 //! or `[` is sent as JSON, any other body as plain text. Filters:
 //!
 //! - `tojson` writes a value as JSON.
-//! - `fit(2000)` keeps the whole lines that fit into this number of characters, and adds how many lines were left out; `fit(4096, "bytes")` counts bytes. Write it after the filters that make a text longer, and before `tojson`.
+//! - `fit(2000)` keeps the whole lines that fit into this number of characters, and adds how many lines were left out;
+//! `fit(4096, "bytes")` counts bytes. Write it after the filters that make a text longer, and before `tojson`.
 //! - `slack` and `discord` escape what the service reads as markup.
 //!
 //! `title` and every `text` contain no mention and no link, in whatever service they are shown
@@ -283,7 +284,7 @@ mod tests {
         assert!(error.to_string().contains("telegram"), "{error}");
     }
 
-    /// Renders a message with this number of alerts, whose units are `unit`.
+    /// Renders a message that contains the given number of alerts. Each alert has the unit `unit`.
     fn many(template: &Template, alerts: usize, unit: &str) -> String {
         let one = |n: usize| Alert {
             topic: format!("metrics/docker/t{n}/cpu"),

@@ -39,8 +39,9 @@ mod code {
     pub(super) const TOO_MANY: u32 = 20429;
 }
 
-/// If it is unknown whether Twilio has a message, this number of messages is searched for it. Twilio lists the newest
-/// messages first, and fewer messages than this are sent while the result of one message is unknown.
+/// The number of recent messages that are searched to find out whether Twilio has accepted a message. Twilio lists
+/// the newest messages first. This number is enough, because the consumer sends fewer messages while the result of
+/// one message is unknown.
 const LOOKED_THROUGH: &str = "200";
 
 /// A client for one Twilio account.
@@ -126,7 +127,7 @@ impl Twilio {
         let query = [
             ("To", to),
             ("From", &self.settings.from),
-            // With the `=` that follows, this reads `DateSent>=`: on that day or later.
+            // In the URL, a `=` follows the name. The parameter then reads `DateSent>=`: sent on `day` or later.
             ("DateSent>", day),
             ("PageSize", LOOKED_THROUGH),
         ];

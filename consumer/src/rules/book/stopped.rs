@@ -20,9 +20,8 @@ const STOPPED: &str = "it sends no more samples, so it is not known whether this
 /// that is restarted at once keeps its alerts.
 const PART_GONE_AFTER_MS: u64 = 30_000;
 
-/// A part of a machine, such as a container, counts as stopped only after this number of samples has arrived for
-/// another topic of the same container or machine. If no samples arrived at all for a while, the first ones afterwards
-/// do not prove that one part has stopped.
+/// The number of samples that must arrive for another topic of the same container or machine before a silent topic
+/// counts as stopped. One sample is not enough: after a pause in all samples, some topics resume before others.
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
@@ -63,8 +62,8 @@ impl Book {
         verdicts
     }
 
-    /// Ends the threshold alerts for which `has_stopped` is true, in the topics whose names begin with `begin` and that
-    /// `is_meant` selects.
+    /// Ends the threshold alerts for which `has_stopped` returns true. A topic is checked only if its name has the
+    /// prefix `begin` and `is_meant` returns true for it.
     fn end_thresholds(
         &mut self,
         begin: &str,

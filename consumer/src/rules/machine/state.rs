@@ -10,9 +10,9 @@ use super::Reading;
 /// late.
 const INTERVALS_MISSED: u64 = 3;
 
-/// If two samples are beyond the limit and at most this far apart, the value counts as beyond the limit for the whole
-/// time between them. If the rule's `for` is longer than this, gaps of that length are allowed. The values within a
-/// longer gap are unknown. Samples are usually much less than a minute apart.
+/// The maximum gap, in milliseconds, between two samples beyond the limit for which the value counts as beyond the
+/// limit during the whole gap. If the rule's duration `for` is longer, that duration is the maximum instead. The
+/// values within a longer gap are unknown. Samples are usually much less than a minute apart.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.
@@ -57,16 +57,17 @@ pub struct TopicState {
     pub missed: u32,
     /// The value of the newest sample, or the growth or mean if the rule compares that.
     pub value: f64,
-    /// The time since which all samples meet the condition that ends the alert, by the clock of the machine that
-    /// measures, or 0 if the last one does not. The alert ends when this has lasted long enough.
+    /// The time since which all samples have met the condition that ends the alert, or 0 if the last sample did not
+    /// meet it. The time is by the clock of the measuring machine. The alert ends when the condition has held for long
+    /// enough.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub clear_since_ms: u64,
     /// The time of the sample that ended the last alert, by the clock of the machine that measured it. It is 0 if there
     /// was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ended_ms: u64,
-    /// How long the condition that ends the alert must hold this time, because the previous alert ended only a short
-    /// time before.
+    /// How long the rule's `clear` condition must hold to end the current alert, if this alert fired soon after the
+    /// previous one had ended.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub relapse_ms: u64,
     /// Whether a reminder was not sent, because of a mute, for example, and must be sent later.
@@ -81,7 +82,7 @@ pub struct TopicState {
 }
 
 impl TopicState {
-    /// Returns the latest time in this state by the consumer's clock.
+    /// Returns the latest timestamp in this state. Only timestamps that were taken from the consumer's clock count.
     #[must_use]
     pub fn noted_ms(&self) -> u64 {
         match self.phase {
@@ -90,7 +91,7 @@ impl TopicState {
         }
     }
 
-    /// Adjusts the times by the consumer's clock after that clock was changed by `by_ms`.
+    /// Shifts the timestamps that were taken from the consumer's clock, after that clock was changed by `by_ms`.
     pub fn clock_set(&mut self, by_ms: i64) {
         self.heard_ms = self.heard_ms.saturating_add_signed(by_ms);
         if let Phase::Firing { since_ms, said_ms } = &mut self.phase {
@@ -127,8 +128,8 @@ impl TopicState {
         let Reading { at_ms, waited, .. } = reading;
         let unbroken_ms = self.unbroken_ms(measured.for_ms.max(measured.clear_for_ms));
         let was_set_back = at_ms < self.sample_ms;
-        // Delayed samples arrive at shorter intervals than they were measured at, so they do not show a change of the
-        // clock.
+        // Delayed samples arrive in quick succession although they were measured far apart. So for these samples, a
+        // jump in the timestamps does not mean that the clock was set forward.
         let was_set_forward = !waited
             && at_ms.saturating_sub(self.sample_ms) > unbroken_ms
             && elapsed_ms <= unbroken_ms;
@@ -141,8 +142,8 @@ impl TopicState {
         gap_ms
     }
 
-    /// Returns how far apart two samples may be if a condition that both meet is to count as true for the whole time
-    /// between them. `run_ms` is the time for which the rule requires the condition to hold.
+    /// Returns the maximum gap between two samples that does not interrupt a condition. If both samples meet the
+    /// condition, it counts as true during such a gap. `run_ms` is how long the rule requires the condition to hold.
     pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }
@@ -174,8 +175,8 @@ impl TopicState {
         unheard_ms >= self.silence_ms(after_ms)
     }
 
-    /// Returns how long samples must be missing before a rule reports this. `after_ms` is the time in the rule, which
-    /// may be too short for the topic.
+    /// Returns how long samples must be missing before a rule reports this. `after_ms` is the time that the rule
+    /// specifies. The result is longer if the topic is measured too rarely for that time.
     pub(super) fn silence_ms(&self, after_ms: u64) -> u64 {
         after_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }

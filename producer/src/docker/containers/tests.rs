@@ -37,8 +37,8 @@ fn put_group(tree: &Tree, id: &str) {
     }
 }
 
-/// Updates the files to the state after this number of seconds. The container uses half of one
-/// processor.
+/// Updates the kernel's files to their state after the given number of seconds. The container uses
+/// half of one processor.
 fn spend(tree: &Tree, seconds: u64) {
     let ticks = 1000 + seconds * 100;
     tree.put("/proc/stat", &format!("cpu  {ticks} 0 0 {ticks} 0 0 0\ncpu0 1\ncpu1 1\n"));
@@ -74,8 +74,8 @@ impl Scene {
         Containers::new(&watch, Hierarchies::find(tree.root()), 1_000_000)
     }
 
-    /// Restarts the producer: replaces the containers by those of a new process, which reads the
-    /// same folder.
+    /// Simulates a restart of the producer: replaces `containers` by a new instance, which reads the
+    /// folder of the old instance.
     fn restart(&mut self) {
         self.containers = Self::containers(&self.tree, &self.filter, &self.folder);
     }

@@ -8,8 +8,8 @@ const MEMINFO: &str = "MemTotal:  1048576 kB\nMemAvailable:  786432 kB\n";
 const NET_DEV: &str =
     "  lo: 9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
 
-/// Returns a machine with version 2 of control groups, and a container in `group`. The file
-/// `cgroup` of the container's process contains `told`.
+/// Returns a machine with version 2 of control groups, and a container in `group`. The argument
+/// `told` is the content of the file `/proc/PID/cgroup` of the container's process.
 fn v2(group: &str, told: &str) -> Tree {
     let tree = Tree::new(&[
         ("/proc/stat", STAT),
@@ -76,8 +76,8 @@ fn v2_groups_are_found_wherever_engines_put_them() {
     ] {
         let pressure = [Some(1.5), Some(0.25), Some(0.0)];
         check(read(&v2(&group, &format!("0::/{group}\n")), ID, 77), pressure);
-        // Control groups below the container's own belong to the container too, for example those
-        // of systemd in it, or Podman's `container`.
+        // Control groups below the container's group belong to the container too. Examples are the
+        // groups of a systemd that runs in the container, and Podman's group `container`.
         check(read(&v2(&group, &format!("0::/{group}/init.scope\n")), ID, 77), pressure);
         // If the producer runs in a name space of its own, the path is relative to another root.
         // The producer then searches for a control group whose name contains the container's id.

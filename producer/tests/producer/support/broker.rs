@@ -45,7 +45,7 @@ struct Memory {
 
 struct Shared {
     memory: Mutex<Memory>,
-    /// If more records than this number are stored, the broker answers nothing.
+    /// The broker stops answering when the number of stored records exceeds this limit.
     silent_from: AtomicUsize,
     stopping: AtomicBool,
 }
@@ -117,13 +117,14 @@ impl FakeBroker {
         self.fall_silent_after(0);
     }
 
-    /// Stores all records, but answers nothing once more than this number are stored.
+    /// Makes the broker stop answering once it has stored more than `records` records. It continues
+    /// to store records.
     pub fn fall_silent_after(&self, records: usize) {
         self.shared.silent_from.store(records, Ordering::SeqCst);
     }
 
-    /// Behaves as if another process had sent records up to this sequence under the producer's
-    /// name.
+    /// Makes the broker behave as if another process had already sent records under the name
+    /// `producer`, up to the number `sequence`.
     pub fn claim(&self, producer: &str, sequence: u64) {
         self.shared.memory().highest.insert(producer.to_owned(), sequence);
     }

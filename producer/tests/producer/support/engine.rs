@@ -20,7 +20,7 @@ struct Memory {
     /// Paths that are never answered.
     hanging: BTreeSet<String>,
     requests: Vec<String>,
-    /// The events that each new listener is sent at once.
+    /// The past events, which are sent to each client as soon as it opens the event stream.
     remembered: Vec<String>,
     streams: Vec<UnixStream>,
 }
@@ -117,7 +117,7 @@ impl FakeEngine {
     pub fn tell(&self, event: &Value) {
         let chunk = chunk(event);
         for stream in &mut self.shared.memory().streams {
-            // The client of an earlier connection may be gone.
+            // Writing may fail, because the client of an earlier connection may have disconnected.
             let _ = stream.write_all(chunk.as_bytes());
         }
     }

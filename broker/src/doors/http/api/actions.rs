@@ -1,7 +1,7 @@
-//! `POST /api/alerts/actions`: stores what people do about alerts and rules.
+//! `POST /api/alerts/actions`: stores users' actions on alerts and rules, such as acknowledging or muting an alert.
 //!
 //! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the reply is
-//! sent when a majority of the brokers has it on disk.
+//! sent when a majority of the brokers has the record on disk.
 
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
@@ -84,8 +84,8 @@ impl Action {
         }
     }
 
-    /// Checks the fields of an alert rule. Consumers read the rule like one from a rules file, and only log its
-    /// mistakes. So this function reports the mistakes that a user can make in a form.
+    /// Checks the fields of an alert rule for mistakes that a user can make in a form. They are reported here because
+    /// consumers treat the rule like a rule from a rules file, and only log its mistakes.
     fn check_rule(&self) -> Result<(), Problem> {
         let Self { action, rule, fire, r#for, severity, .. } = self;
         let Some(fire) = fire else {

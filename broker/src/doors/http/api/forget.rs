@@ -1,4 +1,4 @@
-//! `POST /api/forget`: hides a machine or a consumer that is gone for good, and ends its alerts.
+//! `POST /api/forget`: hides a machine or a consumer that was permanently removed, and ends its alerts.
 //!
 //! The request is stored as a record, which is valid until the machine or consumer sends data again. `aklight forget`
 //! stores the same record.

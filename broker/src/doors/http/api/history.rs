@@ -16,18 +16,18 @@ use crate::doors::http::problem::Problem;
 /// The length of the time range in milliseconds, if the request does not contain `from`.
 const SPAN_MS: u64 = 5 * 60_000;
 
-/// The number of steps if the request does not contain one. A chart is about as many pixels wide. A day has 288 steps
-/// of five minutes, and one more because the first step may begin before the day.
+/// The default number of time steps in a reply. It is about the width of a chart in pixels. A day has 288 steps of
+/// five minutes, and one more is added because the first step may begin before the day.
 const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 
-/// The maximum number of lines in a reply (one for each topic and field), and the maximum number of fields in a
+/// The maximum number of time series in a reply (one for each topic and field), and the maximum number of fields in a
 /// request.
 const LINES_MAX: usize = 2000;
 const FIELDS_MAX: usize = 16;
 
-/// The maximum number of steps of all lines in a reply together. This many steps take some ten megabytes, both in
-/// memory and as JSON.
+/// The maximum total number of time steps in all series of a reply. A reply at this limit takes about ten
+/// megabytes, both in memory and as JSON.
 const STEPS_MAX: u64 = 200_000;
 
 #[derive(Debug, Deserialize)]

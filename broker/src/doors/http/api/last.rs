@@ -32,7 +32,7 @@ pub(super) struct LastQuery {
     except: Option<Patterns>,
 }
 
-/// A field of the payload, and the text that it holds.
+/// The condition `where=FIELD=TEXT`: a field of the payload, and the text that the field must hold.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
 struct Where {

@@ -38,12 +38,12 @@ use crate::places::Place;
 /// How long a stream waits between two reads. Records that are committed in this time are sent together.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// How long a stream may be silent before it sends `alive`. Without this event, a page would not notice that the broker
-/// is gone.
+/// How long a stream may be silent before it sends an `alive` event. Without this event, the web page would not notice
+/// that the broker has become unreachable.
 const ALIVE_EVERY: Duration = Duration::from_secs(5);
 
-/// The maximum number of records between the position of a stream and the end of the log. Fifty containers produce as
-/// many in two minutes. A page that is further behind gets up to date faster if it requests the current state.
+/// The maximum number of records by which a stream may lag behind the end of the log. Fifty containers reach this
+/// number in two minutes. A web page that is further behind catches up faster by requesting the current state.
 const BEHIND_MAX: u64 = 50_000;
 
 #[derive(Debug, Deserialize)]

@@ -1,12 +1,12 @@
 //! The records over HTTP, as JSON. The web page uses this interface, and scripts can use it too.
 //!
 //! - `GET /api/last`: the newest record of each topic (`last`)
-//! - `GET /api/history`: values over a time range, reduced to some steps (`history`)
+//! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
 //! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`)
-//! - `POST /api/forget`: hide a machine that is gone (`forget`)
-//! - `POST /metrics/TOPIC`: store a custom number (`own`)
+//! - `POST /api/forget`: hide a machine that was permanently removed (`forget`)
+//! - `POST /metrics/TOPIC`: store a value of a custom metric (`own`)
 //!
 //! `match` takes one or more patterns, separated by `|`, which no pattern can contain. Records are read on separate
 //! threads, and only a few requests read at once. A request may take a tenth of a second of processor time, and the
@@ -117,8 +117,8 @@ fn parameters<T>(asked: Asked<T>) -> Result<T, Problem> {
 #[serde(try_from = "u64")]
 struct Moment(u64);
 
-/// The latest time that is accepted: the end of the year 9999. Up to then, a time can be written as a date and
-/// converted to microseconds.
+/// The latest time that is accepted: the end of the year 9999. Every time up to this limit can be written as a date
+/// and converted to microseconds.
 const MOMENT_MAX: u64 = 253_402_300_799_999;
 
 impl TryFrom<u64> for Moment {

@@ -24,12 +24,12 @@ use super::shown::{Listing, put_record};
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
 use crate::doors::http::problem::Problem;
 
-/// The maximum number of records in a reply, and the number if the request does not contain one.
+/// The maximum number of records in a reply, and the default for requests without `limit`.
 const LIMIT_MAX: usize = 1000;
 const LIMIT_DEFAULT: usize = 100;
 
-/// The log is searched in pieces, from its end backwards. These are the length of the first piece in microseconds, and
-/// the factor by which each further piece is longer.
+/// The log is searched backwards from its end, one time range after another. `PIECE_US` is the length of the first
+/// range in microseconds. Each further range is `LONGER` times as long as the previous one.
 const PIECE_US: u64 = 5 * 1_000_000;
 const LONGER: u64 = 4;
 

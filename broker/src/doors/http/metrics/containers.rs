@@ -19,13 +19,13 @@ use serde_json::Value;
 use super::exposition::{Exposition, Family, Kind, Labels};
 use crate::config::MetricNames;
 
-/// A value is outdated when its newest sample is older than this number of microseconds, and also older than this
-/// number of measuring intervals of its source.
+/// A value is outdated when its newest sample is older than `STALE_US` microseconds, and also older than
+/// `INTERVALS_MISSED` measuring intervals of its source.
 const STALE_US: u64 = 60 * 1_000_000;
 const INTERVALS_MISSED: u64 = 3;
 
-/// The age in microseconds from which samples are not even read. The values of a source that measures less often than
-/// this are not shown.
+/// The age, in microseconds, beyond which samples are not read at all. The values of a source whose measuring interval
+/// exceeds this age are not shown.
 const UNREAD_US: u64 = 3600 * 1_000_000;
 
 /// The known data of one container.
@@ -106,8 +106,8 @@ fn place(containers: &mut BTreeMap<Name, Container>, record: &Record<'_>, payloa
     }
 }
 
-/// Returns the name of a container without the escapes of the topic, which write a byte as `%` and two hexadecimal
-/// digits.
+/// Returns the name of a container with the topic's percent-encoding decoded. This encoding writes a byte as `%` and
+/// two hexadecimal digits.
 fn plain(name: &str) -> String {
     let mut bytes = Vec::with_capacity(name.len());
     let mut rest = name.as_bytes();
