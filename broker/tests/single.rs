@@ -6,7 +6,7 @@ mod support;
 use serde_json::json;
 use support::cluster::{Cluster, assert_same};
 use support::load::Load;
-use support::wait_for;
+use support::{damage, wait_for};
 
 #[test]
 fn a_shutdown_under_load_loses_and_repeats_no_record() {
@@ -60,4 +60,21 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     let [second, third] = [2, 3].map(|id| cluster.records_from(id, 72));
     assert_same(&second, &third);
     clients.iter().for_each(|client| client.check(&second));
+}
+
+#[test]
+fn a_broker_whose_only_copy_is_damaged_gets_no_other_broker() {
+    let mut cluster = Cluster::start(1, &["--partitions=1"]);
+    let mut nc = cluster.nc(1);
+    for payload in ["first", "damaged payload", "last"] {
+        assert!(nc.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+    }
+    cluster.kill(1);
+    let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");
+    damage(&segment, b"damaged payload");
+    cluster.start_one(1);
+    let peer = cluster.plan([2]).to_string();
+    let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
+    assert!(status == 409 && text.contains(&segment.display().to_string()), "{status} {text}");
+    assert!(cluster.nc(1).ask("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
 }

@@ -33,7 +33,7 @@ use crate::format::Batch;
 use crate::options::{Fsync, LogOptions, Retention};
 use crate::part::StoredPart;
 use crate::recovery::recover;
-use crate::report::OpenReport;
+use crate::report::{Damage, OpenReport};
 use crate::runner::{Driver, Runner, Wake, queue_of_owner, queue_of_thread};
 use crate::search::{Times, TopicCounts, TopicSearch};
 use crate::state::{Bounds, Health, Shared};
@@ -287,6 +287,13 @@ impl Log {
     #[must_use]
     pub fn has_found_damage(&self) -> bool {
         self.inner.shared.found_damage.load(Ordering::Relaxed)
+    }
+
+    /// Returns the last damaged range that is known in the segments that the log still has.
+    #[must_use]
+    pub fn last_damage(&self) -> Option<Damage> {
+        let state = self.inner.shared.state.read();
+        state.segments.iter().rev().find_map(|segment| segment.damages.lock().last().cloned())
     }
 
     /// Returns where the log begins and ends.

@@ -21,7 +21,7 @@ use super::quorum::{answers, list, survives_without};
 use super::view::group_ids;
 use crate::cluster::{Fault, MoveLeader, SLOW_MS_MAX, not_allowed, to_json};
 use crate::error::StoreError;
-use crate::replication::{GroupId, Kind, PeerError, Role};
+use crate::replication::{Group, GroupId, Kind, PeerError, Role};
 use crate::sessions::{BrokerInfo, MetaCommand, Standing};
 use crate::store::Store;
 
@@ -300,6 +300,7 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
             store.broker, store.broker
         )));
     }
+    check_only_copies(store)?;
     let used = |text: &str| Err(StoreError::Refused(text.to_owned()));
     match standing(store, broker) {
         Standing::Retired => {
@@ -349,6 +350,28 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     ))
 }
 
+/// Refuses a new broker while the only copy of a log is damaged. A single broker skips a damaged range. In a cluster it
+/// would wait for a repair that no other broker can provide.
+fn check_only_copies(store: &Store) -> Result<(), StoreError> {
+    let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
+    for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {
+        if let Some(damage) = group.log().last_damage() {
+            return Err(StoreError::Refused(format!(
+                "{id} cannot be copied to a new broker, because {} is damaged and there is no other copy: wait until retention has deleted this file, or restore the folder from a backup",
+                damage.segment.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn group_of(store: &Store, id: GroupId) -> Option<&Group> {
+    match id {
+        GroupId::Metadata => Some(store.sessions.group()),
+        GroupId::Partition(partition) => store.partitions.get(partition).map(|p| p.group()),
+    }
+}
+
 fn check_new(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
     if broker.0 == 0 {
         return Err(StoreError::Invalid("brokers are numbered from 1".to_owned()));
@@ -396,11 +419,7 @@ async fn until_nobody_counts_on(store: &Store, broker: BrokerId) -> Result<(), S
 
 /// Asks the leader of a Raft group to hand over its leadership to another broker.
 async fn ask_to_move(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
-    let group = match id {
-        GroupId::Metadata => Some(store.sessions.group()),
-        GroupId::Partition(partition) => store.partitions.get(partition).map(|p| p.group()),
-    };
-    let group = group.ok_or("there is no such group")?;
+    let group = group_of(store, id).ok_or("there is no such group")?;
     match group.role() {
         Role::Leads(_) => group.transfer_to(to).await.map_err(|error| error.to_string()),
         Role::Follows(leader) => {
