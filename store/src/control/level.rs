@@ -4,10 +4,12 @@
 //! needs a higher level raises the level when the feature is first used. Until then, every broker can be taken back to
 //! its previous release.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::BrokerId;
 
+use super::view::group_ids;
+use crate::cluster::GroupStatus;
 use crate::error::StoreError;
 use crate::read::barrier::READ_WAIT;
 use crate::sessions::{LEVEL_HEADERS, MetaCommand, SessionError};
@@ -35,12 +37,12 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     if metadata.level() >= level {
         return Ok(());
     }
-    let brokers = metadata.brokers();
-    let members = brokers.iter().filter(|(_, info)| !info.incarnation.is_empty());
-    let others = members.map(|(id, _)| *id).filter(|id| *id != store.broker);
+    let groups = group_ids(store).map(|id| store.pulse.group(id));
+    let mut others = readers(metadata.brokers().into_keys(), groups);
+    others.remove(&store.broker);
     let said = store.pulse.seen().into_iter();
     let said = said.map(|(id, (seen, _))| (id, seen.status.level)).collect();
-    match first_that_cannot_read(level, others, &said) {
+    match first_that_cannot_read(level, others.into_iter(), &said) {
         None => {}
         Some((broker, Some(_))) => {
             return Err(StoreError::Refused(format!(
@@ -63,6 +65,16 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Returns the brokers that may have to read the next entry. `known` are the members, and the brokers that may join at
+/// any moment. A removed broker counts too while it has a copy, because a group may need its vote to remove it.
+fn readers(
+    known: impl Iterator<Item = BrokerId>,
+    groups: impl Iterator<Item = GroupStatus>,
+) -> BTreeSet<BrokerId> {
+    let with_copies = groups.flat_map(|group| group.voters.into_iter().chain(group.learners));
+    known.chain(with_copies.map(BrokerId)).collect()
+}
+
 /// Returns the first of the given brokers that cannot read a format level, or has not reported its level. Also returns
 /// the highest level that the returned broker can read, if it has reported one.
 fn first_that_cannot_read(
@@ -77,6 +89,18 @@ fn first_that_cannot_read(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removed_broker_counts_while_it_has_a_copy() {
+        let group = |voters: &[u64], learners: &[u64]| GroupStatus {
+            voters: voters.to_vec(),
+            learners: learners.to_vec(),
+            ..GroupStatus::default()
+        };
+        let groups = [group(&[1, 2], &[]), group(&[1, 3], &[4])];
+        let readers = readers([1, 5].map(BrokerId).into_iter(), groups.into_iter());
+        assert_eq!(readers, (1..=5).map(BrokerId).collect());
+    }
 
     #[test]
     fn a_member_that_is_older_or_was_never_heard_holds_the_level_down() {
