@@ -86,6 +86,26 @@ fn time_of(message: &Message) -> Option<u64> {
 }
 
 #[test]
+fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
+    const CONSUMERS_MAX: usize = 10_000;
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = Running::start(folder.path(), 0);
+    let mut nc = Nc::connect(broker.address);
+    let position = nc.ask("REGISTER_CONSUMER|first|1");
+    broker.produce("unread", 1);
+    for n in 1..CONSUMERS_MAX {
+        assert!(nc.ask(&format!("REGISTER_CONSUMER|c{n}|1")).starts_with("OK|"));
+    }
+    broker.end();
+
+    let broker = Running::start(folder.path(), 40 * DAY_MS);
+    let mut nc = Nc::connect(broker.address);
+    nc.refused("REGISTER_CONSUMER|newcomer|1", "busy");
+    assert_eq!(nc.ask("REGISTER_CONSUMER|first|1"), position);
+    broker.end();
+}
+
+#[test]
 fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
     const CPU: &str = "metrics/docker/host/web/cpu";
     for off_days in [1, 9, 4000, -9] {

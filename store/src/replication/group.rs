@@ -69,13 +69,20 @@ pub enum Begin {
 
 /// Why a Raft group does not start or stop on this broker.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{id} {what}: {cause}; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older folder does not have; if this is the only broker, restore its folder from a backup"
-)]
+#[error("{id} {what}: {cause}{}", advice(cause))]
 pub struct GroupError {
     id: GroupId,
     what: &'static str,
     cause: io::Error,
+}
+
+/// Returns what a user can do about a group that does not start. A folder of a newer release is not damaged, and the
+/// error about it already says what to do.
+fn advice(cause: &io::Error) -> &'static str {
+    if cause.kind() == io::ErrorKind::Unsupported {
+        return "";
+    }
+    "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older folder does not have; if this is the only broker, restore its folder from a backup"
 }
 
 /// A proposal that is not answered yet.

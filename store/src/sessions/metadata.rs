@@ -75,7 +75,7 @@ pub enum MetaCommand {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
         positions: Vec<u64>,
-        /// Another consumer that is removed to make room for this one. Older releases do not remove consumers.
+        /// Another consumer that is removed to make room for this one. Only logs of earlier releases contain it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         instead_of: Option<String>,
     },
@@ -233,12 +233,6 @@ impl MetadataMachine {
         self.state.read().heard_us.get(consumer).copied()
     }
 
-    /// Returns the persistent consumer that has been silent for the longest time, and the time of its last registration
-    /// or acknowledgement.
-    pub fn most_silent(&self) -> Option<(String, u64)> {
-        self.state.read().most_silent()
-    }
-
     /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`. Each consumer
     /// is returned with the time of that last activity.
     pub fn heard_before(&self, time_us: u64) -> Vec<(String, u64)> {
@@ -264,11 +258,6 @@ impl MetadataMachine {
 }
 
 impl Metadata {
-    fn most_silent(&self) -> Option<(String, u64)> {
-        let (consumer, heard_us) = self.heard_us.iter().min_by_key(|(_, heard_us)| **heard_us)?;
-        Some((consumer.clone(), *heard_us))
-    }
-
     /// Applies a command that was proposed at `time_us`.
     fn change(&mut self, command: MetaCommand, time_us: u64) {
         match command {
@@ -420,7 +409,7 @@ fn too_new(what: &str) -> io::Error {
     let text = format!(
         "a newer release has written the cluster's metadata ({what}): start this broker with that release or a later one"
     );
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
 #[cfg(test)]
@@ -430,8 +419,9 @@ mod tests {
     #[test]
     fn what_a_newer_release_wrote_is_refused_with_what_to_do() {
         check_level(FORMAT_LEVEL).expect("its own level");
-        let error = check_level(FORMAT_LEVEL + 1).expect_err("too new").to_string();
-        assert!(error.contains("start this broker with that release"), "{error}");
+        let error = check_level(FORMAT_LEVEL + 1).expect_err("too new");
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "the folder is not damaged");
+        assert!(error.to_string().contains("start this broker with that release"), "{error}");
     }
 
     #[test]
@@ -483,17 +473,17 @@ mod tests {
     }
 
     #[test]
-    fn the_consumer_that_was_silent_for_the_longest_time_is_known() {
+    fn the_time_of_the_last_activity_is_known_for_each_consumer() {
         // An older release wrote this state.
         let state = serde_json::from_str(r#"{"consumers":{"old":[1],"older":[1]}}"#);
         let mut state: Metadata = state.expect("a state");
-        assert_eq!(state.most_silent(), None);
+        assert!(state.heard_us.is_empty());
         state.change(register("new", vec![1], None), 5);
         state.change(acknowledge(&[("old", 0, 2), ("gone", 0, 2)]), 6);
         state.change(register("new", vec![1], None), 7);
-        assert_eq!(state.most_silent(), Some(("older".to_owned(), 5)));
+        assert_eq!(["older", "old", "new"].map(|id| state.heard_us[id]), [5, 6, 7]);
         state.change(register("newest", vec![1], Some("older")), 8);
-        assert_eq!(state.most_silent(), Some(("old".to_owned(), 6)));
+        assert!(!state.heard_us.contains_key("older"));
         assert!(state.consumers.len() == 3 && !state.consumers.contains_key("older"));
     }
 

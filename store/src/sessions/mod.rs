@@ -56,7 +56,7 @@ const WRITE_WAIT: Duration = Duration::from_secs(5);
 pub enum SessionError {
     /// There are too many consumers.
     #[error(
-        "this cluster has reached its limit of {CONSUMERS_MAX} persistent consumers, and none of them has expired: register with persistent 0, use the id of an existing consumer, or delete one with FORGET_CONSUMER"
+        "this cluster has reached its limit of {CONSUMERS_MAX} persistent consumers: register with persistent 0, use the id of an existing consumer, or delete one with FORGET_CONSUMER"
     )]
     TooMany,
     /// The metadata cannot be written at the moment. The caller may try again.
@@ -97,9 +97,9 @@ struct Gathered {
     count: u64,
 }
 
-fn register(consumer: &str, positions: &[Offset], instead_of: Option<String>) -> MetaCommand {
+fn register(consumer: &str, positions: &[Offset]) -> MetaCommand {
     let positions = positions.iter().map(|offset| offset.0).collect();
-    MetaCommand::Register { consumer: consumer.to_owned(), positions, instead_of }
+    MetaCommand::Register { consumer: consumer.to_owned(), positions, instead_of: None }
 }
 
 /// A persistent consumer that is connected to this broker.
@@ -174,7 +174,7 @@ impl Sessions {
         let positions = self.positions(&id.into());
         if let Some(positions) = &positions
             && self.is_silent(self.machine.heard_us(id), self.expiry.heard_every())
-            && let Err(error) = self.write(&register(id, positions, None)).await
+            && let Err(error) = self.write(&register(id, positions)).await
         {
             tracing::debug!(%error, "cannot record that a consumer is still in use");
         }
@@ -201,7 +201,7 @@ impl Sessions {
         for id in connected {
             if self.is_silent(self.machine.heard_us(&id), self.expiry.heard_every())
                 && let Some(positions) = self.machine.positions(&id)
-                && let Err(error) = self.write(&register(&id, &positions, None)).await
+                && let Err(error) = self.write(&register(&id, &positions)).await
             {
                 tracing::debug!(%error, "cannot record that a consumer is still in use");
             }
@@ -244,14 +244,10 @@ impl Sessions {
     /// # Errors
     /// When there are too many consumers, or the registration cannot be stored.
     pub async fn register(&self, id: &str, ends: Vec<Offset>) -> Result<Vec<Offset>, SessionError> {
-        let mut instead_of = None;
         if self.machine.consumers() >= CONSUMERS_MAX {
-            let most_silent = self.machine.most_silent();
-            let forgotten = most_silent
-                .filter(|(_, heard_us)| self.is_silent(Some(*heard_us), self.expiry.after()));
-            instead_of = Some(forgotten.ok_or(SessionError::TooMany)?.0);
+            return Err(SessionError::TooMany);
         }
-        self.write(&register(id, &ends, instead_of)).await?;
+        self.write(&register(id, &ends)).await?;
         self.checkpoint_due.notify_one();
         self.machine
             .positions(id)
