@@ -85,6 +85,13 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
         nc.refused(command, "unavailable");
         assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", asked.elapsed());
     }
+    // Records with headers that arrive together do not wait for a majority one after another.
+    let asked = Instant::now();
+    nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
+    for _ in 0..20 {
+        assert!(nc.line().expect("an answer").starts_with("ERR|unavailable|"));
+        assert!(asked.elapsed() < 2 * UNAVAILABLE_WITHIN, "{:?}", asked.elapsed());
+    }
     // A client that continues to send without waiting for the answer gets `unavailable` too.
     let mut steady = cluster.nc(3);
     let pace = Some(Duration::from_millis(300));

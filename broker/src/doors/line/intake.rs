@@ -65,8 +65,9 @@ pub(super) struct Intake {
     own_permits: u32,
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
-    // Whether the cluster is known to accept records with headers, or with a null key or payload.
-    may_have_headers: bool,
+    // Whether the cluster accepts records with headers, or with a null key or payload; `None` if that is not known. A
+    // refusal may take seconds, so it is kept for all lines of one read.
+    headers_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
     // Cancelled when no more replies are sent, or the client has disconnected.
@@ -98,7 +99,7 @@ impl Intake {
             own: Arc::new(Semaphore::new(own_bytes.div_ceil(PERMIT_BYTES))),
             own_permits,
             producer: None,
-            may_have_headers: false,
+            headers_allowed: None,
             run: RunBuilder::new(store.writer()),
             place,
             ended,
@@ -199,6 +200,7 @@ impl Intake {
             }
         }
         self.end_run().await?;
+        self.headers_allowed.take_if(|allowed| allowed.is_err());
         // Frees the memory of the last read, so that an idle connection does not keep it.
         self.run.read_from(&Bytes::new());
         Ok(())
@@ -230,13 +232,16 @@ impl Intake {
         self.place.note_valid();
         if let Command::ProduceWith { with, .. } = &command {
             let is_taken = with.sequence.is_none() || self.producer.is_some();
-            if is_taken && !self.may_have_headers && !with.extras.get().is_none() {
-                // The first record with headers may have to wait for other brokers. The records before it need not.
-                self.end_run().await?;
-                if let Err(error) = self.store.allow_headers().await {
-                    return self.queue_refusal(refusal::of_store(&error)).await;
+            if is_taken && !with.extras.get().is_none() {
+                if self.headers_allowed.is_none() {
+                    // The first record with headers may have to wait for other brokers. The records before it need not.
+                    self.end_run().await?;
+                    let allowed = self.store.allow_headers().await;
+                    self.headers_allowed = Some(allowed.map_err(|e| refusal::of_store(&e)));
                 }
-                self.may_have_headers = true;
+                if let Some(Err(error)) = self.headers_allowed.clone() {
+                    return self.queue_refusal(error).await;
+                }
             }
             self.run.add(line, &command, self.producer.as_deref());
             return Ok(());
