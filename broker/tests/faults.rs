@@ -423,8 +423,11 @@ fn a_lost_tail_is_told_and_its_offsets_are_not_used_again() {
     fs::write(&path, &bytes).expect("written");
     let broker = BrokerProcess::start(folder.path());
     let mut nc = broker.connect();
-    assert!(nc.ask("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
     let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+    // The loss is reported before a new record is written.
+    let text = nc.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
+    assert!(text.contains("damaged") && text.contains("100"), "{text}");
+    assert!(nc.ask("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
     let kept = nc.listing(&format!("FETCH|t|0|{partition}|1000|0")).len() - 1;
     assert!((40..60).contains(&kept), "{kept}");
     nc.refused(&format!("FETCH|t|{kept}|{partition}|1000|0"), "offset_out_of_range");

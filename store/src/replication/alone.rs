@@ -126,6 +126,8 @@ impl Alone {
             }
         }
         let order = Order { index: end, offset: log.bounds().end_offset, is_closed: false };
+        // If the last entries are damaged, no later entry shows which offsets are lost.
+        state.lose_up_to(order.offset);
         let this = Arc::new(Self {
             term,
             log: log.clone(),

@@ -354,6 +354,15 @@ impl StateMachine {
         Ok(Applied { base_offset })
     }
 
+    /// Notes that the records between the last applied one and `end` are lost. Does nothing if there are none.
+    pub(super) fn lose_up_to(&self, end: Offset) {
+        let mut progress = self.progress.lock();
+        if end > progress.next_offset {
+            progress.next_offset = end;
+            self.machine.lose(end);
+        }
+    }
+
     /// Returns the offset at which an entry begins. This is the end of the previous entry, or a later offset if records
     /// in between are damaged and lost.
     fn base_offset(&self, entry: &Entry, expected: Offset) -> io::Result<Offset> {
