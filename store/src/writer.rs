@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::record::{BodyBuilder, Record};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId};
@@ -119,8 +120,8 @@ impl Writer {
     /// Adds a record. Returns the partition that its key selects.
     ///
     /// # Errors
-    /// When the record has a new topic and the partition has reached its limit of topics. Also when the record has
-    /// headers, and [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
+    /// When a name is too long, or the record has a new topic and the partition has reached its limit of topics. Also
+    /// when the record has headers, and [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         let partitioner = &self.store.partitions.partitioner;
@@ -134,6 +135,7 @@ impl Writer {
 
     #[inline]
     fn add_to(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
+        check_names(record)?;
         if !record.extras.is_none() {
             check_headers_allowed(&self.store)?;
         }
@@ -198,6 +200,21 @@ impl Writer {
     }
 }
 
+/// Refuses names that a batch cannot hold. A door checks all rules for names. If it failed to do so, a name that is too
+/// long would make the batch unreadable on every broker.
+#[inline]
+fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
+    #[cold]
+    fn too_long() -> StoreError {
+        StoreError::Invalid(format!(
+            "a topic has at most {TOPIC_BYTES_MAX} bytes, and the id of a producer at most {CLIENT_ID_BYTES_MAX}"
+        ))
+    }
+    let producer = record.once.map_or("", |once| once.producer);
+    let fits = record.topic.len() <= TOPIC_BYTES_MAX && producer.len() <= CLIENT_ID_BYTES_MAX;
+    if fits { Ok(()) } else { Err(too_long()) }
+}
+
 /// Refuses records with headers while a broker of the cluster may be too old to read them. Such a record would stop
 /// the partition on that broker.
 #[cold]
@@ -220,5 +237,23 @@ async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
     match store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await {
         Ok(permit) => permit,
         Err(_) => unreachable!("the budget is never closed"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::record::Once;
+
+    use super::*;
+
+    #[test]
+    fn a_name_that_a_batch_cannot_hold_is_refused() {
+        let fits = |topic_bytes: usize, producer_bytes: usize| {
+            let (topic, producer) = ("t".repeat(topic_bytes), "p".repeat(producer_bytes));
+            let once = Some(Once { producer: &producer, sequence: 1 });
+            check_names(&Record { once, ..Record::new(&topic, b"", b"") }).is_ok()
+        };
+        assert!(fits(255, 128));
+        assert!(!fits(256, 1) && !fits(1, 129));
     }
 }
