@@ -69,14 +69,14 @@ pub trait Publisher {
     fn keep_places(&mut self) {}
 
     /// Returns where the records are stored, in the order in which they were sent and acknowledged.
-    fn places(&self) -> &[Place] {
+    fn places(&self) -> &[StoredAt] {
         &[]
     }
 }
 
 /// Where a record is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct StoredAt {
     /// The partition.
     pub partition: u64,
     /// The offset in the partition.
@@ -219,7 +219,7 @@ pub trait Way: Sync {
 
     /// Parses the bytes before a record's payload. Returns the partition and offset of the record, and its topic, or
     /// `None` if the server does not send them.
-    fn place<'a>(&self, _head: &'a [u8]) -> Option<(Place, &'a [u8])> {
+    fn place<'a>(&self, _head: &'a [u8]) -> Option<(StoredAt, &'a [u8])> {
         None
     }
 

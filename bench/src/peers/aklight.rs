@@ -16,7 +16,7 @@ use memchr::{memchr, memmem};
 pub use feed::{Fetching, Subscription};
 pub use publisher::AklightPublisher;
 
-use super::{Feed, Place, Publisher, Safety, Setup, Share, Wanted, Way};
+use super::{Feed, Publisher, Safety, Setup, Share, StoredAt, Wanted, Way};
 use crate::load::Load;
 use crate::wire::Wire;
 
@@ -163,7 +163,7 @@ impl Way for Aklight {
         Box::new(AklightPublisher::new(load, share, acks))
     }
 
-    fn place<'a>(&self, head: &'a [u8]) -> Option<(Place, &'a [u8])> {
+    fn place<'a>(&self, head: &'a [u8]) -> Option<(StoredAt, &'a [u8])> {
         feed::place(head)
     }
 

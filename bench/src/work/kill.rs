@@ -23,7 +23,7 @@ use super::{Measure, Stage, Unit, float, measure};
 use crate::clock::now_ns;
 use crate::drive::Sender;
 use crate::load::Load;
-use crate::peers::{Found, Place, Share, Wanted, Way};
+use crate::peers::{Found, Share, StoredAt, Wanted, Way};
 use crate::receive::Receiver;
 use crate::wire::{is_broken, wait};
 
@@ -39,7 +39,7 @@ const MOMENT_NS: u64 = 20_000_000;
 #[derive(Debug, Clone, Copy, Default)]
 struct Fate {
     is_acknowledged: bool,
-    place: Option<Place>,
+    place: Option<StoredAt>,
     is_found: bool,
 }
 
@@ -167,7 +167,7 @@ mod tests {
     /// partition 0.
     fn read(found: &[(u64, &str)]) -> anyhow::Result<()> {
         let (way, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
-        let told = |offset| Some(Place { partition: 0, offset });
+        let told = |offset| Some(StoredAt { partition: 0, offset });
         let fate = |place| Fate { is_acknowledged: true, place, is_found: false };
         let mut fates = [fate(told(7)), fate(told(8)), Fate::default()];
         found.iter().try_for_each(|(number, head)| {

@@ -97,7 +97,7 @@ impl Groups {
         let memory = places.find("memory");
         let cpuacct = places.find("cpuacct");
         let container = [&memory, &cpuacct].into_iter().flatten().any(|place| place.container);
-        let group = |place: Option<Place>| place.map(|place| place.group);
+        let group = |place: Option<OwnGroup>| place.map(|place| place.group);
         Self {
             layout: layout(&mounts),
             container,
@@ -156,7 +156,7 @@ fn unescaped(path: &str) -> String {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
 }
 
-struct Place {
+struct OwnGroup {
     group: Group,
     container: bool,
 }
@@ -168,7 +168,7 @@ struct Places<'a> {
 }
 
 impl Places<'_> {
-    fn find(&self, controller: &str) -> Option<Place> {
+    fn find(&self, controller: &str) -> Option<OwnGroup> {
         let mut v1 = self.mounts.iter().filter(|mount| mount.has_controller(controller));
         let mut v2 = self.mounts.iter().filter(|mount| !mount.v1);
         let mount = v1.next().or_else(|| v2.next())?;
@@ -176,7 +176,7 @@ impl Places<'_> {
         let folder = self.folder(mount, own);
         let container = self.is_container(mount, own);
         let group = if mount.v1 { Group::V1(folder) } else { Group::V2(folder) };
-        Some(Place { group, container })
+        Some(OwnGroup { group, container })
     }
 
     /// Returns the path of this process's group in a controller's hierarchy. For version 2 of control groups,

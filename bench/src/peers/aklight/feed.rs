@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use memchr::{memchr, memrchr};
 
 use super::{number, shown};
-use crate::peers::{Feed, Found, Place};
+use crate::peers::{Feed, Found, StoredAt};
 
 /// The number of records that one FETCH asks for. When Iggy, another message broker, was measured for comparison, its
 /// client asked for the same number of records in each request.
@@ -26,12 +26,12 @@ fn record(line: &[u8]) -> Option<Found<'_>> {
 }
 
 /// Parses the part before the payload: `MESSAGE|topic|offset|partition|key`.
-pub fn place(head: &[u8]) -> Option<(Place, &[u8])> {
+pub fn place(head: &[u8]) -> Option<(StoredAt, &[u8])> {
     let rest = head.strip_prefix(MESSAGE)?;
     let (topic, rest) = rest.split_at(memchr(b'|', rest)?);
     let (offset, rest) = number(&rest[1..]).ok()?;
     let (partition, _key) = number(rest).ok()?;
-    Some((Place { partition, offset }, topic))
+    Some((StoredAt { partition, offset }, topic))
 }
 
 /// Receives new records of all topics.

@@ -12,7 +12,7 @@ use memchr::memchr;
 
 use super::{Acks, number, shown};
 use crate::load::Load;
-use crate::peers::{Place, Publisher, Share, Taken};
+use crate::peers::{Publisher, Share, StoredAt, Taken};
 
 /// A connection that sends `PRODUCE` lines.
 pub struct AklightPublisher {
@@ -29,7 +29,7 @@ pub struct AklightPublisher {
     // The next expected offset of each partition; `None` before its first acknowledgement.
     next: Vec<Option<u64>>,
     // Where each record is stored, if `keep_places` was called.
-    places: Option<Vec<Place>>,
+    places: Option<Vec<StoredAt>>,
 }
 
 impl AklightPublisher {
@@ -64,7 +64,7 @@ impl AklightPublisher {
         let (partition, rest) = number(numbers).context("an ACK without a partition")?;
         ensure!(rest.is_empty(), "an ACK with more than three fields");
         if let Some(places) = &mut self.places {
-            places.push(Place { partition, offset });
+            places.push(StoredAt { partition, offset });
         }
         let partition = usize::try_from(partition)?;
         if self.next.len() <= partition {
@@ -143,7 +143,7 @@ impl Publisher for AklightPublisher {
         self.places = Some(Vec::new());
     }
 
-    fn places(&self) -> &[Place] {
+    fn places(&self) -> &[StoredAt] {
         self.places.as_deref().unwrap_or_default()
     }
 }
