@@ -16,8 +16,8 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-# The level of optimization, which cargo reads from its environment. The tests of the containers use a lower
-# one, which halves the time of the build.
+# The level of optimization, which cargo reads from its environment. The tests of the containers use level 0,
+# which is built sooner.
 ARG CARGO_PROFILE_DIST_OPT_LEVEL=3
 ARG CARGO_PROFILE_DIST_LTO=thin
 # Without debug information, the program has a fifth of the size.

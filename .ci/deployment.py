@@ -15,8 +15,8 @@ BASES = ["debian:bookworm-slim", "rust:1.95-slim-bookworm"]
 # The name of producer1, which is the name of this machine.
 HOST = Path("/etc/hostname").read_text().strip()
 BROKERS = ["broker1", "broker2", "broker3"]
-# Fewer optimizations, so that the build takes half the time.
-QUICK_BUILD = ["CARGO_PROFILE_DIST_OPT_LEVEL=1", "CARGO_PROFILE_DIST_LTO=off"]
+# No optimization, because the tests store few records, and optimizing takes most of the time of a build.
+QUICK_BUILD = ["CARGO_PROFILE_DIST_OPT_LEVEL=0", "CARGO_PROFILE_DIST_LTO=off"]
 
 
 class Unable(Exception):
@@ -123,7 +123,7 @@ class Deployment:
             self.env[f"{name.upper()}_HTTP_PORT"] = str(broker.http_port)
 
     def build(self):
-        """Builds the images with fewer optimizations, which is quicker."""
+        """Builds the images without optimization, which is quicker."""
         started = time.monotonic()
         quick = [word for setting in QUICK_BUILD for word in ("--build-arg", setting)]
         self.compose("--profile", "stress", "build", *quick, timeout=1400)
