@@ -23,6 +23,8 @@ services:
       AKLIGHT_BROKERS: "${AKLIGHT_BROKERS:?write AKLIGHT_BROKERS=ADDRESS:7000 into deploy/.env, with the address of the machine that runs deploy/single.yml}"
       AKLIGHT_HOST_ROOT: /host
       AKLIGHT_SPOOL_DIR: /app/spool
+      # How often the machine and its containers are measured.
+      AKLIGHT_INTERVAL: "${AKLIGHT_INTERVAL:-2s}"
     volumes:
       - "spool:/app/spool"
       - "/var/run/docker.sock:/var/run/docker.sock:ro"

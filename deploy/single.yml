@@ -26,6 +26,8 @@ services:
     environment:
       # The folder in which the machine's own files are mounted.
       AKLIGHT_HOST_ROOT: /host
+      # How often the machine and its containers are measured. With 1s, AKLight takes 50 to 90 % more CPU and disk.
+      AKLIGHT_INTERVAL: "${AKLIGHT_INTERVAL:-2s}"
       # Where alerts are sent. `aklight alerts test` sends a test message.
       AKLIGHT_WEBHOOK_URL: "${AKLIGHT_WEBHOOK_URL:-}"
       AKLIGHT_WEBHOOK_TEMPLATE: "${AKLIGHT_WEBHOOK_TEMPLATE:-}"

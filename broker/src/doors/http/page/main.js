@@ -12,7 +12,7 @@ import { Store } from './store.js';
 import { Stream } from './stream.js';
 import { NOBODY } from './watching.js';
 
-// The interval in milliseconds at which the page is redrawn. Samples arrive once a second.
+// The interval in milliseconds at which the page is redrawn. By default, samples arrive once a second.
 const BEAT = 500;
 
 const store = new Store();
