@@ -1,9 +1,10 @@
-//! Agents, which are programs that measure the machine they run on once a second: AKLight's producer, collectd and
-//! node_exporter.
+//! The agents that the bench compares: AKLight's producer, collectd and node_exporter. An agent is a
+//! program that measures its own machine once a second.
 //!
-//! Each agent measures only the host. The producer does not use a container engine and sends to a broker of its own.
-//! collectd writes CSV files. node_exporter is asked for all metrics each second. The measured cost of an agent covers
-//! all its processes, but not the broker and not the client that asks for metrics.
+//! Each agent measures only the host, so the producer does not use a container engine. The producer sends
+//! its values to a broker of its own. collectd writes CSV files. A client asks node_exporter for all
+//! metrics each second. The measured cost of an agent covers all its processes, but not the broker and not
+//! the client that asks for metrics.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -33,8 +34,9 @@ use crate::wire::Wire;
 /// How often each agent measures the machine.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The plugins of collectd. The producer measures `cpu`, `memory`, `disk`, `interface` and `df` too, but not `load` and
-/// `processes`. `csv` writes the values.
+/// The plugins that collectd loads. `csv` writes the values, and the others measure them. AKLight's
+/// producer has equivalents of `cpu`, `memory`, `disk`, `interface` and `df`, but not of `load` and
+/// `processes`.
 const PLUGINS: [&str; 8] = ["cpu", "memory", "load", "disk", "interface", "df", "processes", "csv"];
 
 /// An agent that measures the machine.

@@ -1,11 +1,11 @@
 //! Counts the instructions and allocations that a record costs, in the broker and in its client.
 //!
-//! Each piece of work is done twice, the second time with twice as many records. The difference is the cost of the
-//! additional records, without the cost of starting and ending. The client is this program's own `load` command. Either
-//! the broker or the client runs under valgrind, and the other one without it.
+//! Each piece of work is done twice, the second time with twice as many records. The difference is the
+//! cost of the additional records, without the cost of starting and ending. The client is this program's
+//! own `load` command. In each run, either the broker or the client runs under valgrind, but not both.
 //!
-//! Only the instructions and allocations of the two programs are counted. The kernel also works for each record (it
-//! reads, writes and wakes up threads). This work is most of the cost that is not counted.
+//! Only the instructions and allocations of the two programs are counted. Most of the remaining cost is in
+//! the kernel, which reads, writes and wakes up threads for each record.
 
 use std::fmt;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub const ALLOCATIONS_MAX: f64 = 0.01;
 
 /// A piece of work whose cost is counted.
 struct Work {
-    /// The name of this work in the names of valgrind's output files.
+    /// The short name of this work. It is used in the names of valgrind's output files.
     key: &'static str,
     title: &'static str,
     /// The flags of the `load` command that select this work.

@@ -1,7 +1,8 @@
-//! Measures how long a sync takes on the disk where the measured servers store their data, while the disk has no other
-//! work.
+//! Measures how long a sync takes on an otherwise idle disk. This is the disk on which the measured
+//! servers store their data.
 //!
-//! A folder in memory is refused, because syncs would cost nothing there and all results would be wrong.
+//! A folder on an in-memory file system is refused, because syncs would cost nothing there and all results
+//! would be wrong.
 
 use std::io::Write as _;
 
@@ -16,7 +17,8 @@ use crate::work::float;
 /// The bytes of one append.
 const APPEND: [u8; 4_096] = [b'x'; 4_096];
 
-/// The number of appends: enough for a 99th percentile, and a fifth of a second on a modern disk.
+/// The number of appends. This is enough to compute a 99th percentile, and takes about 0.2 seconds on a
+/// modern disk.
 const APPENDS: usize = 500;
 
 /// How long `fdatasync` takes after an append of 4 KiB, in microseconds.

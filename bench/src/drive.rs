@@ -1,8 +1,8 @@
-//! The load generator: one thread that sends records and reads acknowledgements, with a limited number of
-//! unacknowledged records (the window).
+//! The load generator: one thread that sends records and reads acknowledgements. The number of
+//! unacknowledged records is limited, and this limit is called the window.
 //!
-//! A full window is filled again only when a quarter of it is free. Otherwise each single acknowledgement would cause a
-//! single record to be sent, which no good client does.
+//! When the window is full, sending pauses until a quarter of the window is free. Otherwise the bench would
+//! send one record for each acknowledgement that arrives, which no good client does.
 
 use anyhow::ensure;
 use hdrhistogram::Histogram;
@@ -154,8 +154,8 @@ impl Sender {
         self.due = self.sent + records;
     }
 
-    /// Sends the records that `owe` requested and reads answers, without waiting and with at most `window` records
-    /// unacknowledged. Returns whether anything was sent or received.
+    /// Sends the records that were requested with `owe`, and reads answers. Never waits, and keeps at most
+    /// `window` records unacknowledged. Returns whether anything was sent or received.
     ///
     /// # Errors
     /// When the peer refuses a record, or has closed the connection.
@@ -233,7 +233,8 @@ pub fn histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1_000, 120_000_000_000, 3)?)
 }
 
-/// Sends records for `seconds`, each after the previous one is acknowledged. Returns a histogram of how long each took.
+/// Sends records one at a time for `seconds` seconds, and waits for each acknowledgement. Returns a
+/// histogram of the latencies.
 ///
 /// # Errors
 /// When the peer refuses, closes or falls silent.

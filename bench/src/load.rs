@@ -1,11 +1,12 @@
 //! The topics and payloads that the bench sends. They are the same for every system that it measures.
 //!
-//! Topics are `metrics/docker/web{0..}/{cpu,mem,net,disk}`, used in turn, so that record `n` belongs to topic `n mod
-//! topics`. A payload begins with the number of its record in sixteen hexadecimal digits, from which a reader knows
-//! which record it is and when it was due. The rest is text that looks like metrics, with varying digits, so that a
-//! peer that compresses gains as much as it would with real data.
+//! Topics are `metrics/docker/web{0..}/{cpu,mem,net,disk}`. They are used in turn, so record `n` belongs to
+//! topic `n mod topics`. A payload begins with the record's number in sixteen hexadecimal digits. This
+//! number tells a reader which record it has received, and when the record was scheduled to be sent. The
+//! rest is text that looks like metrics. Its digits vary, so that it compresses only as well as real data.
 //!
-//! All data is made before a measurement begins. Sending a record then copies bytes and allocates nothing.
+//! All data is generated before a measurement begins, so sending a record copies bytes and allocates
+//! nothing.
 
 use anyhow::ensure;
 
@@ -20,7 +21,7 @@ const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 /// would measure its own memory accesses.
 const TEXT_BYTES: usize = 256 << 10;
 
-/// The maximum number of different texts that follow the record's number in payloads.
+/// The maximum number of different payload tails. A tail is the text that follows the record's number.
 const TAILS_MAX: usize = 1_024;
 
 /// The topics and the payloads of a run.
@@ -119,7 +120,8 @@ fn put_number(n: u64, out: &mut Vec<u8>) {
 fn text(bytes: usize) -> Vec<u8> {
     const NAMES: [&str; 6] = ["usage", "limit", "throttled", "rss_bytes", "rx", "tx"];
     let mut out = Vec::with_capacity(bytes + 32);
-    // xorshift64 with a fixed seed, which must not be 0, so that every run has the same text.
+    // The generator is xorshift64. Its seed is fixed, so that every run has the same text. The seed must not
+    // be 0.
     let mut dice = 0x9e37_79b9_7f4a_7c15_u64;
     while out.len() < bytes {
         dice ^= dice << 13;

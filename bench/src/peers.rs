@@ -1,9 +1,10 @@
 //! The systems that are measured. Each has a driver that implements the same few traits.
 //!
-//! A driver is only a codec: it appends requests to a buffer and parses answers from a slice, which may end in the
-//! middle of an answer. The load generator (`drive`) handles sockets, windows and clocks. Every peer therefore gets the
-//! same load from the same code, pipelined as its own best client would do it. The code that starts a peer's server is
-//! in the same file as its codec.
+//! A driver is only a codec: it appends requests to a buffer and parses answers from a slice, which may end
+//! in the middle of an answer. The load generator (`drive`) handles sockets, clocks and the limit on
+//! unacknowledged records. Every system therefore gets the same load from the same code. Requests are
+//! pipelined as the system's best client would pipeline them. The code that starts a system's server is in
+//! the same file as its codec.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -50,7 +51,7 @@ pub trait Publisher {
     /// Whether the server has answered the first bytes of the connection, so that records can be sent.
     fn is_ready(&self) -> bool;
 
-    /// Appends the next of the records that this connection has to send.
+    /// Appends this connection's next record to `out`.
     fn publish(&mut self, out: &mut Vec<u8>);
 
     /// Parses answers, and appends to `out` the replies that they require.
@@ -64,11 +65,12 @@ pub trait Publisher {
         true
     }
 
-    /// From now on, remembers the partition and offset of each acknowledged record, if the server's acknowledgements
-    /// contain them.
+    /// Makes the publisher remember the partition and offset of each record that is acknowledged after this
+    /// call. Has no effect if the server's acknowledgements do not contain them.
     fn keep_places(&mut self) {}
 
-    /// Returns where the records are stored, in the order in which they were sent and acknowledged.
+    /// Returns the partition and offset of each acknowledged record, in the order in which the records were
+    /// sent.
     fn places(&self) -> &[StoredAt] {
         &[]
     }
@@ -99,7 +101,8 @@ impl<'a> Found<'a> {
     }
 }
 
-/// Parses the records that a connection reads. The server pushes them, or the client asks for them piece by piece.
+/// Parses the records that a connection receives. Either the server pushes the records, or the client
+/// requests them in batches.
 pub trait Feed {
     /// Appends the first bytes that a client sends on a connection.
     fn begin(&mut self, out: &mut Vec<u8>);
@@ -125,7 +128,7 @@ pub trait Feed {
     ) -> anyhow::Result<usize>;
 }
 
-/// How safely a record must be stored before the server acknowledges it, as configured in the server.
+/// The server's durability setting: how safely a record must be stored before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Safety {
@@ -143,7 +146,7 @@ pub enum Wanted {
     All,
     /// The records of one topic, given by the number of the topic.
     Topic(usize),
-    /// The records of all topics that end in `/cpu`, which are a quarter of all.
+    /// The records of all topics that end in `/cpu`. These are a quarter of all records.
     Quarter,
     /// All records that arrive from now on.
     Live,
@@ -151,7 +154,7 @@ pub enum Wanted {
 
 /// The settings that a server is started with.
 pub struct Setup<'a> {
-    /// The server's folder, which is empty, or holds the data of the server that ran there before.
+    /// The server's folder. It is either empty or holds the data from an earlier run of the server.
     pub dir: &'a Path,
     /// The address for clients.
     pub listen: SocketAddr,
@@ -191,13 +194,13 @@ pub trait Way: Sync {
     /// When the configuration cannot be written to the server's folder.
     fn command(&self, program: &Path, setup: &Setup<'_>) -> anyhow::Result<Command>;
 
-    /// Sends a greeting on a new connection and waits for the answer of a server that is ready.
+    /// Sends a greeting on a new connection, and waits for the answer that shows that the server is ready.
     ///
     /// # Errors
     /// When the server is not ready yet.
     fn greet(&self, wire: &mut Wire) -> anyhow::Result<()>;
 
-    /// Creates what must exist on a new server before records are sent, such as a stream.
+    /// Prepares a new server to receive records, for example by creating a stream.
     ///
     /// # Errors
     /// When the server refuses.
@@ -205,8 +208,9 @@ pub trait Way: Sync {
         Ok(())
     }
 
-    /// Asks a server which server of the cluster leads the partition or stream that stores the records, and returns the
-    /// index of that server. Returns `None` if there is no leader now, or if the system has none.
+    /// Asks a server for the leader of the partition or stream that stores the records. Returns the leader's
+    /// index among the servers of the cluster. Returns `None` if there is currently no leader, or if the system
+    /// does not use leaders.
     ///
     /// # Errors
     /// When the server does not answer.
@@ -217,8 +221,8 @@ pub trait Way: Sync {
     /// Creates the encoder and parser for a connection that sends records.
     fn publisher(&self, load: &Arc<Load>, share: Share) -> Box<dyn Publisher>;
 
-    /// Parses the bytes before a record's payload. Returns the partition and offset of the record, and its topic, or
-    /// `None` if the server does not send them.
+    /// Parses the bytes before a record's payload, and returns the record's partition, offset and topic.
+    /// Returns `None` if the server does not send this information.
     fn place<'a>(&self, _head: &'a [u8]) -> Option<(StoredAt, &'a [u8])> {
         None
     }

@@ -1,8 +1,8 @@
-//! Runs the measurements, each of which is a row of the report: decides which system does which work, how much of it,
-//! and how often.
+//! Runs the measurements. Each measurement is a row of the report. This module decides which system does
+//! which work, how much work it does, and how often.
 //!
-//! Rounds alternate: every system does the work of a row once before any system does it again. Changes in the speed of
-//! the machine therefore affect all systems alike.
+//! The systems take turns: every system does the work of a row once before any system does it again.
+//! Changes in the speed of the machine therefore affect all systems alike.
 
 use std::fmt;
 use std::sync::Arc;
@@ -70,9 +70,9 @@ impl<'a> Entrant<'a> {
     }
 }
 
-/// The number of failures after which a system is left out of the remaining rounds of a row of the report. One failure
-/// is tolerated, because a cluster may lose its leader in one round. More are not, because some failures take half a
-/// minute.
+/// The number of failures after which a system is left out of the remaining rounds of a measurement. One
+/// failure is tolerated, because a cluster may lose its leader in one round. The limit is low, because a
+/// failed round can take half a minute.
 const FAILURES_MAX: u32 = 2;
 
 /// Does the work of one row of the report, round by round, and passes each outcome to `tell`. A system that fails twice

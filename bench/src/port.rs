@@ -1,8 +1,8 @@
-//! Ports on the loopback interface for the servers and agents that the bench starts.
+//! Reserves ports on the loopback interface for the servers and agents that the bench starts.
 //!
-//! A port is held by a socket that is bound but does not listen. Linux then gives it to no other socket that asks for
-//! any port, not even while its server is killed. A server that sets `SO_REUSEADDR` can still listen on it (see
-//! `socket(7)`), and all measured programs set this option.
+//! A port is reserved by a socket that is bound but does not listen. Linux then does not assign the port to
+//! sockets that ask for a free port, even while the port's server is down. A server that sets
+//! `SO_REUSEADDR` can still listen on the port (see `socket(7)`), and all measured programs set this option.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};

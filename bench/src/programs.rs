@@ -39,8 +39,9 @@ pub fn own() -> anyhow::Result<PathBuf> {
     current_exe().context("looking for this program")
 }
 
-/// Returns the path of the `aklight` program to measure: the given one, or the optimized build of this repository,
-/// which is built now if it is missing. The path is absolute, because servers are started in folders of their own.
+/// Returns the path of the `aklight` program to measure. This is `given` if it is set. Otherwise it is the
+/// optimized build of this repository, which is built now if it is missing. The path is absolute, because
+/// servers are started in folders of their own.
 ///
 /// # Errors
 /// When the given program does not exist, or the build fails.

@@ -16,8 +16,8 @@ pub struct Receiver {
     feed: Box<dyn Feed>,
     /// The number of received records.
     pub records: u64,
-    /// The wrapping sum of the numbers of all received records. It shows whether each record came once, without storing
-    /// the numbers.
+    /// The wrapping sum of the numbers of all received records. It serves as a checksum that shows whether
+    /// each record arrived exactly once, so the numbers themselves need not be stored.
     pub sum: u64,
 }
 

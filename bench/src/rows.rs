@@ -1,9 +1,13 @@
-//! The rows of the report. Each row is a measurement, with the systems that take part and the goals of AKLight.
+//! The rows of the report. Each row defines a measurement, the systems that take part, and AKLight's goals.
 //!
-//! Most goals are multiples of a peer's figure in the same run. The others are fixed figures. The bench does not run
-//! Iggy, another message broker. Its figures were measured by hand in one session (`docs/bench/iggy.md`), and goals
-//! against it are stated as multiples of a peer that the bench runs. The goals for reading back, for memory and for
-//! recovery apply to two million stored records, as in `full`; `quick` stores a tenth of that.
+//! Most goals are multiples of another system's figure in the same run. The other goals are fixed figures.
+//!
+//! Some goals compare AKLight with Iggy, another message broker, which the bench does not run. Iggy was
+//! measured by hand in one session (`docs/bench/iggy.md`). These goals are therefore converted to multiples
+//! of a system that the bench does run.
+//!
+//! The goals for reading back, for memory and for recovery assume two million stored records, as in the
+//! `full` run. The `quick` run stores only a tenth as many.
 
 use crate::peers::Safety;
 use crate::work::agent::Post;
@@ -115,8 +119,8 @@ pub const ROWS: &[Row] = &[
         ingest::alone,
         &[
             goal(OWN, "records", Target::Times(12.0, STREAMS)),
-            // The goal is 3 times the rate of Iggy (another message broker) with fsync. Iggy reaches 6 times the rate
-            // of Redis with `appendfsync always`.
+            // The goal is 3 times the rate of Iggy (another message broker) with fsync. Iggy reaches 6 times
+            // the rate of Redis with `appendfsync always`, so the goal is 18 times the rate of Redis.
             goal(CUMULATIVE, "records", Target::Times(18.0, STREAMS)),
         ],
     ),
@@ -127,8 +131,8 @@ pub const ROWS: &[Row] = &[
         &[OWN, CUMULATIVE, STREAMS, JETSTREAM, QOS_1],
         ingest::alone,
         &[
-            // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
-            // times the rate of Redis.
+            // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy
+            // reaches 6.2 times the rate of Redis, so the goal is 9.3 times the rate of Redis.
             goal(OWN, "records", Target::Times(9.3, STREAMS)),
             goal(CUMULATIVE, "records", Target::Times(15.0, STREAMS)),
         ],
@@ -158,8 +162,8 @@ pub const ROWS: &[Row] = &[
         Safety::Cached,
         &[OWN, STREAMS, JETSTREAM],
         readback::all,
-        // The goal is 1.5 times the rate of Iggy (another message broker) with 10,000 records in each poll. Iggy
-        // reaches 5.1 times the rate of Redis.
+        // The goal is 1.5 times the rate of Iggy (another message broker) with 10,000 records in each poll.
+        // Iggy reaches 5.1 times the rate of Redis, so the goal is 7.6 times the rate of Redis.
         &[goal(OWN, "records", Target::Times(7.6, STREAMS))],
     ),
     row(

@@ -27,11 +27,12 @@ use crate::wire::Wire;
 /// startup time of 5 ms from one of 6 ms.
 const ASK_EVERY: Duration = Duration::from_micros(200);
 
-/// The maximum time for a start. A server that reads its whole log before it answers needs a while.
+/// The maximum time that a server may take to start. It is long, because a server may read its whole log
+/// before it answers.
 const START_SECONDS_MAX: f64 = 60.0;
 
-/// The maximum time for a shutdown. AKLight gives its clients five seconds to read their replies, and everything takes
-/// longer under valgrind.
+/// The maximum time that a server may take to shut down. It is long, because AKLight gives its clients five
+/// seconds to read their replies, and everything takes longer under valgrind.
 const END_SECONDS_MAX: f64 = 60.0;
 
 /// A single server, or the servers of one cluster.
@@ -49,7 +50,8 @@ pub struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Starts `count` servers with empty folders and creates what must exist before records are sent, such as a stream.
+    /// Starts `count` servers with empty folders. Then prepares them to receive records, for example by
+    /// creating a stream.
     ///
     /// # Errors
     /// When the program is missing or does not start.

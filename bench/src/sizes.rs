@@ -11,7 +11,8 @@ pub struct Sizes {
     pub payload_bytes: usize,
     /// The maximum number of unacknowledged records.
     pub window: u64,
-    /// The number of records in a round that sends them without waiting for each acknowledgement.
+    /// The number of records in a pipelined round, in which the sender does not wait for each
+    /// acknowledgement.
     pub ingest_records: u64,
     /// The time limit, in seconds, for a round that sends `ingest_records` records. The round ends then even if not all
     /// records are sent.
@@ -22,7 +23,7 @@ pub struct Sizes {
     pub stored_records: u64,
     /// The length, in seconds, of a round in which records are sent at a fixed rate.
     pub live_seconds: u64,
-    /// How long a subscriber pauses in the row that measures the effects of a slow subscriber.
+    /// How long a subscriber pauses when the effects of a slow subscriber are measured.
     pub slow_seconds: f64,
     /// How long an agent is measured in a round.
     pub agent_seconds: f64,

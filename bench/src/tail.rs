@@ -1,14 +1,15 @@
-//! Measures the latency of the slowest records (the tail): sends records on a schedule for minutes, at half of the
-//! broker's highest rate.
+//! Measures tail latency, which is the latency of the slowest records. Records are sent for several minutes
+//! at half of the broker's highest rate.
 //!
-//! Records are due on a fixed schedule, and the latency of acknowledgements and deliveries is measured from the due
-//! time. A broker that stalls is therefore charged for all records that waited (no coordinated omission). Retention
-//! deletes segments during the whole run. One subscriber reads all the time. A second one pauses in the middle of the
-//! run and must then receive all records that it missed, from the disk. The publisher checks the topic and offset of
-//! each acknowledgement, and the module `order` checks each delivery.
+//! Each record has a scheduled send time. The latency of its acknowledgement and of its delivery is measured
+//! from that time. If the broker stalls, the delay therefore counts for every record that had to wait (no
+//! coordinated omission). Retention deletes segments during the whole run. One subscriber reads all the
+//! time. A second one pauses in the middle of the run, and must then receive all missed records from the
+//! disk. The publisher checks the topic and offset of each acknowledgement, and the module `order` checks
+//! each delivery.
 //!
-//! The sender and the subscribers run in one thread, as in the other measurements of the bench. The same thread
-//! collects the figures of each second, and the time for that is part of the latencies.
+//! The sender and the subscribers run in one thread, as in the other measurements of the bench. This thread
+//! also collects statistics every second, so the latencies include the time for collecting them.
 
 mod clerk;
 
@@ -41,8 +42,8 @@ pub struct Plan {
     pub rate: Option<u64>,
     /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub safety: Safety,
-    /// The number of bytes that a partition keeps. If `None`, it is 1.5 times the number of bytes that the partition
-    /// receives while the second subscriber pauses.
+    /// The retention limit of a partition, in bytes. If `None`, the limit is 1.5 times the amount that the
+    /// partition receives during the second subscriber's pause.
     pub retention_bytes: Option<u64>,
     /// The number of topics, which are used in turn.
     pub topics: usize,
@@ -62,10 +63,10 @@ const PAUSE_SECONDS_MAX: u64 = 60;
 /// The number of partitions of a new broker.
 const PARTITIONS: u64 = 2;
 
-/// An upper bound for the number of bytes that a record takes on the disk in addition to its payload.
+/// An upper bound on the disk overhead of a record: the number of bytes stored in addition to its payload.
 const RECORD_BYTES_MAX: u64 = 60;
 
-/// The time between the start of the run and the first due record, in nanoseconds.
+/// The time, in nanoseconds, from the start of the run to the scheduled send time of the first record.
 const LEAD_NS: u64 = 1_000_000;
 
 /// The run fails if nothing is received for `SILENCE_SECONDS` seconds.
@@ -85,9 +86,10 @@ pub struct Tail {
     pub rate: u64,
     /// The number of records, each acknowledged once.
     pub records: u64,
-    /// The time from when a record was due to its acknowledgement, in nanoseconds.
+    /// The time from each record's scheduled send time to its acknowledgement, in nanoseconds.
     pub acks: Histogram<u64>,
-    /// The time from when a record was due to its delivery to the subscriber that does not pause, in nanoseconds.
+    /// The time from each record's scheduled send time to its delivery, in nanoseconds. Only the subscriber
+    /// that never pauses is measured.
     pub deliveries: Histogram<u64>,
     /// The figures of each second.
     pub seconds: Vec<Second>,
@@ -95,7 +97,7 @@ pub struct Tail {
     pub pause_seconds: u64,
     /// The number of records that the second subscriber had missed by the end of its pause.
     pub behind: u64,
-    /// How long the second subscriber needed after its pause until it had received as many records as the first one.
+    /// How long the second subscriber needed after its pause to catch up with the first subscriber.
     pub caught_up_seconds: f64,
     /// The number of log segments that the broker deleted during the run.
     pub segments_deleted: usize,
@@ -349,7 +351,7 @@ impl<'a> Course<'a> {
 
 /// Returns when a record is due.
 fn due_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
-    // Whole seconds are computed first, because the record number of a long run times 10^9 would overflow.
+    // Whole seconds are computed separately, because `number * SECOND_NS` would overflow in a long run.
     first_ns + number / rate * SECOND_NS + number % rate * SECOND_NS / rate
 }
 

@@ -49,7 +49,7 @@ pub fn own_cpu_seconds() -> f64 {
 fn threads_ns(pid: u32) -> io::Result<u64> {
     let mut sum = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-        // A thread may end between the listing and the reading.
+        // A thread may end after it was listed and before its file is read.
         let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else { continue };
         sum += first_number(&text).unwrap_or(0);
     }
@@ -89,9 +89,9 @@ impl Memory {
     }
 }
 
-/// Returns the memory of the processes together, in bytes, with shared pages divided among the processes that share
-/// them. Processes that were forked from the same parent share many pages, which a sum of resident memory would count
-/// several times.
+/// Returns the total memory of the processes in bytes, as the proportional set size (PSS). A shared page is
+/// divided among the processes that use it. A sum of resident memory would count such a page several times,
+/// and processes forked from the same parent share many pages.
 pub fn proportional_bytes(pids: &[u32]) -> u64 {
     let of = |pid: &u32| {
         let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();

@@ -1,8 +1,9 @@
 //! A non-blocking connection with an input and an output buffer.
 //!
-//! The buffers begin at a page boundary. On some processors, a copy runs at a fifth of its speed if its target lies 16
-//! bytes after its source, compared modulo 4 KiB. A large `Vec` begins 16 bytes after a page boundary, so a copy into
-//! it from the beginning of a page is slow. Without alignment, the bench would measure its own copies.
+//! The buffers are aligned to a page boundary to keep copies fast. On some processors, a copy is five times
+//! slower if its target address is 16 bytes above its source address, modulo 4 KiB. A copy from the
+//! beginning of a page into a large `Vec` is such a case, because the `Vec` begins 16 bytes after a page
+//! boundary. Without alignment, these slow copies would distort the measurements.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -20,7 +21,8 @@ const PAGE: usize = 4_096;
 /// The number of bytes that are collected for one write.
 pub const WRITE_BYTES: usize = 64 << 10;
 
-/// The number of sent bytes that may remain at the beginning of the output buffer before they are removed.
+/// The maximum number of already sent bytes at the beginning of the output buffer. Beyond this limit, they
+/// are removed.
 const SENT_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of bytes of one read.
@@ -29,8 +31,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The maximum number of bytes of an incomplete answer: twice the size of a record of 64 KiB.
 const KEPT_BYTES: usize = 128 << 10;
 
-/// How long to wait for the answer of a server, in milliseconds. After that, the server counts as hung, so that it
-/// cannot block an unattended run forever.
+/// How long to wait for the answer of a server, in milliseconds. After that, the bench treats the server as
+/// hung and gives up, so that an unattended run does not block forever.
 const SILENCE_MS: u16 = 30_000;
 
 /// A connection to a server.
@@ -39,9 +41,9 @@ pub struct Wire {
     /// The output buffer: append here, then call `flush`. The bytes before `sent` are already sent.
     pub out: Vec<u8>,
     sent: usize,
-    // The input buffer. Each read from the socket stores its bytes at `read_at`, which is a page boundary. The
-    // incomplete answer at the end of the previous read is kept directly before `read_at`, so that the two are
-    // contiguous.
+    // The input buffer. Each read from the socket stores its bytes at `read_at`, which is a page boundary. If
+    // the previous read ended with an incomplete answer, that part is kept directly before `read_at`, so that
+    // the new bytes continue it.
     input: Vec<u8>,
     read_at: usize,
     kept: usize,
@@ -114,8 +116,8 @@ impl Wire {
         Ok(any)
     }
 
-    /// Reads once and passes all unparsed input to `parse`, together with the output buffer for replies. `parse`
-    /// returns how many bytes it has parsed. Returns whether anything was read.
+    /// Reads once from the socket, and returns whether anything was read. `parse` is called with all unparsed
+    /// input and with the output buffer for replies. It must return the number of bytes that it has parsed.
     ///
     /// # Errors
     /// When the peer has closed, or `parse` refuses the input.
@@ -201,7 +203,8 @@ impl Wire {
     }
 }
 
-/// Whether an error means that the connection broke, and not that the peer sent something wrong.
+/// Returns `true` if the error means that the connection broke. Returns `false` for other errors, such as a
+/// wrong answer from the peer.
 pub fn is_broken(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some()
 }

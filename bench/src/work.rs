@@ -30,7 +30,7 @@ use crate::usage::Cpu;
 pub enum Unit {
     /// A rate per second. More is better.
     PerSecond,
-    /// Microseconds. Less is better, also for the units below, except `Records`.
+    /// Microseconds. Less is better. This is also true of all the following units except `Records`.
     Micros,
     /// Milliseconds.
     Millis,
@@ -68,12 +68,13 @@ impl Unit {
         if self.more_is_better() { figure >= wanted } else { figure <= wanted }
     }
 
-    /// Whether the ratio of two systems' figures says which system is better.
+    /// Whether two systems can be compared by the ratio of their figures in this unit.
     pub fn is_comparable(self) -> bool {
         self.is_drawn() && !matches!(self, Self::Megabytes | Self::Bytes)
     }
 
-    /// Whether a figure is drawn in charts. Counts are not, because their exact values matter.
+    /// Whether figures in this unit are drawn in charts. Counts are not drawn, because their exact values
+    /// matter.
     pub fn is_drawn(self) -> bool {
         !matches!(self, Self::Lost | Self::Records | Self::Times)
     }
@@ -143,8 +144,8 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Returns the processor time per record that the server (since `before`) and the client have used, and the server's
-/// peak memory.
+/// Returns three figures: the server's processor time per record (counted since `before`), the client's
+/// processor time per record, and the server's peak memory.
 pub fn costs(fleet: &Fleet<'_>, before: &Cpu, sent: &Sent) -> [Measure; 3] {
     let records = float(sent.records).max(1.0);
     let server = fleet.cpu().seconds_since(before);

@@ -1,9 +1,9 @@
-//! Starts and stops the broker, on the real disk and the real network, in a safe order.
+//! Starts and stops the parts of the broker in a safe order, using the real disk and the real network.
 //!
-//! At the start, the broker first opens its ports, so that a port that is in use is noticed before any work is done.
-//! Then it serves HTTP and other brokers, and starts the node, which is the store with its replication. Only then does
-//! it accept clients. On SIGTERM, it first stops accepting clients, then sends the replies that are due, and then stops
-//! the node.
+//! At the start, the broker first opens its ports, so that it detects a port conflict before it does any
+//! work. Then it serves HTTP and other brokers, and starts the node, which is the store with its
+//! replication. Only then does it accept clients. On SIGTERM, it first stops accepting clients, then sends
+//! the pending replies, and then stops the node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -37,16 +37,17 @@ use crate::doors::{http, peer};
 use crate::memory;
 use crate::runtime;
 
-/// The number of files that a broker opens, not counting those for clients, HTTP and log segments: small files of the
-/// logs, listeners, connections to other brokers, and files of the runtime.
+/// The number of file descriptors reserved for the logs' small files, listeners, connections to other
+/// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
 const OTHER_FILES: u64 = 256;
 
-/// The maximum time that a shutdown waits for each of two servers to stop: first the HTTP server, then the server for
+/// How long a shutdown waits for the HTTP server to stop. The same limit then applies to the server for
 /// other brokers. It is short, because containers are killed if they do not stop in time.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// The maximum number of connections that the kernel queues until the broker accepts them. It equals the default limit
-/// of open connections, so that clients that all connect at once after a restart need not repeat the attempt.
+/// The maximum number of connections that the kernel queues until the broker accepts them. It equals the
+/// default limit of open connections. So even if all clients reconnect at once after a restart, none has to
+/// retry.
 const BACKLOG: u32 = 4096;
 
 /// Why a broker does not start.
@@ -212,7 +213,8 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
         let clock = SystemClock::shared();
         let telemetry = Telemetry::new(clock.clone());
         loop {
-            // The start may wait long for the brokers of a new cluster. A signal can end the program while it waits.
+            // The start can take a long time, because the brokers of a new cluster wait for each other.
+            // A signal can end the program during this wait.
             let starting = Broker::start(config.clone(), clock.clone(), telemetry.clone());
             let broker = tokio::select! {
                 started = starting => started?,
@@ -265,8 +267,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Returns a warning if other machines can connect (there is no login), or if clients are given a remote address
-/// although only this machine can connect. The first address in `all` is the one for clients.
+/// Returns a warning in two cases. In the first, other machines can connect, which is unsafe because there
+/// is no login. In the second, only this machine can connect, but the advertised address is not local. The
+/// first address in `all` is the one for clients.
 fn reach(all: &[Option<SocketAddr>], advertised: Option<&str>) -> Option<String> {
     let all = all.iter().flatten();
     let open = all.clone().filter(|address| !is_loopback(address.ip()));
@@ -288,9 +291,9 @@ fn bound(listener: &TcpListener) -> SocketAddr {
     listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
-/// Returns the address that clients are told to connect to. The host is the one that the user named (`--advertise`). If
-/// the user named none, it is the address that the broker listens on, or the name of this machine if the broker listens
-/// on all addresses.
+/// Returns the address that clients are told to connect to. Its host is the value of `--advertise`. Without
+/// that flag, the host is the address that the broker listens on. If the broker listens on all addresses,
+/// the name of this machine is used instead.
 fn advertise(named: Option<&str>, bound: SocketAddr) -> String {
     match named {
         Some(named) if named.contains(':') => named.to_owned(),
@@ -309,8 +312,8 @@ fn beside(advertised: &str, http: SocketAddr) -> String {
     format!("{host}:{}", http.port())
 }
 
-/// Returns the maximum number of log segments in a partition, given that old ones are deleted (retention). Each of them
-/// keeps a file open. If retention has no limit on bytes, an hour of data at one gigabyte a minute is assumed.
+/// Returns the maximum number of log segments that retention leaves in a partition. Each segment keeps a
+/// file open. If retention has no byte limit, the result assumes an hour of data at one gigabyte a minute.
 fn segments_max(config: &StoreConfig) -> u64 {
     const UNLIMITED: u64 = 60 << 30;
     let bytes = config.retention.bytes.unwrap_or(UNLIMITED);
@@ -331,8 +334,8 @@ fn allow_files(connections: usize, others: u64, events: &Events) -> usize {
     if soft >= wanted {
         return connections;
     }
-    // The number of files for other purposes (`others`) is only an estimate, so at most half of the files are reserved
-    // for them.
+    // `others` only estimates the files that are needed for other purposes than connections. So at most half
+    // of the limit is reserved for these files.
     let allowed = usize::try_from(soft - others.min(soft / 2)).unwrap_or(1).max(1);
     events.warn(
         "limits",

@@ -1,4 +1,5 @@
-//! The broker's settings: first as the user typed them, then checked. All mistakes are reported at once.
+//! The broker's settings, both as the user typed them and in validated form. Validation reports all mistakes
+//! at once.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -18,7 +19,8 @@ const PARTITIONS_MAX: u32 = 256;
 /// The lowest value of `--max-line`, in bytes. A topic, a key and a payload must fit into a line.
 const LINE_BYTES_MIN: usize = 1024;
 
-/// The highest value of `--max-line`, in bytes. One line must stay a small part of the memory for requests.
+/// The highest value of `--max-line`, in bytes. A single line may use only a small part of the memory that
+/// is available for requests.
 const LINE_BYTES_HIGHEST: usize = 64 << 20;
 
 /// The highest value of `--max-connections`. It is close to Linux's default upper limit on a process's open files.
@@ -327,7 +329,7 @@ const SEGMENTS_A_DISK: u64 = 16;
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 impl BrokerConfig {
-    /// Adapts the size of segments and the amount of data that is kept to the size of the disk.
+    /// Adapts the segment size and the retention limit to the size of the disk.
     #[must_use]
     pub fn on_disk_of(mut self, disk_bytes: u64) -> Self {
         let longest = (disk_bytes / SEGMENTS_A_DISK).max(SEGMENT_BYTES_MIN);
@@ -348,8 +350,8 @@ impl BrokerArgs {
     }
 }
 
-/// The difference between the port for clients and the default port for HTTP. Port 7000 leads to 7070, and 7001 to
-/// 7071, so brokers on one machine use different ports.
+/// The default HTTP port is the client port plus this number. For example, client port 7000 gives 7070, and
+/// 7001 gives 7071. So brokers on one machine use different HTTP ports.
 pub const HTTP_ABOVE: u16 = 70;
 
 /// Returns the default address for HTTP, which depends on `--listen`. If the system chooses the port of `--listen`, it

@@ -1,9 +1,10 @@
 //! Returns unused memory to the system after connections have ended.
 //!
-//! The allocator of glibc keeps freed memory, unless it lies at the end of a heap. After 15,500 connections a broker
-//! held six times the memory that it needs (`docs/scaling.md`). The allocator is therefore asked to return whole pages
-//! a few seconds after connections have ended. This takes less than a millisecond when there is little to return. It
-//! takes longer while thousands of connections come and go, so the broker waits until there are fewer.
+//! The allocator of glibc keeps freed memory, unless it lies at the end of a heap. In one measurement, a
+//! broker held six times the memory that it needed after 15,500 connections (`docs/scaling.md`). The broker
+//! therefore asks the allocator to return whole pages a few seconds after connections have ended. This takes
+//! less than a millisecond when there is little to return. It takes longer while thousands of connections
+//! are opened and closed, so the broker postpones it during such periods.
 //!
 //! Other allocators are not handled here, because they return memory by themselves.
 

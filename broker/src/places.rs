@@ -1,16 +1,18 @@
-//! Limits the number of connections, or of operations on them, and lets new ones replace idle ones.
+//! Limits the number of connections, and lets new connections replace idle ones. The same mechanism also
+//! limits the number of concurrent operations on connections.
 //!
-//! Each connection holds one of a limited number of slots, called places. When all places are taken, a new connection
-//! replaces the least useful one: first one that never sent anything valid, then an idle one, then an idle producer.
-//! Among equals, the one that has been quiet for longest loses its place. A connection whose client waits for the
-//! broker keeps its place as long as the client reads the answers.
+//! Each connection holds one of a limited number of slots, called places. When all places are taken, a new
+//! connection replaces the least useful one. Connections that never sent anything valid are replaced first,
+//! then idle connections, and then idle producers. Within each group, the connection that has been quiet for
+//! longest is replaced first. A connection is not replaced while its client waits for the broker, unless the
+//! client stops reading the answers.
 //!
-//! If no connection can be replaced by these rules, addresses are compared: the address with the most places gives up
-//! one to an address that has fewer. Clients behind one proxy share an address, and can have all places as long as no
-//! other address wants one.
+//! If these rules allow no replacement, the IP address with the most places loses one to an address that has
+//! fewer. Clients behind one proxy share an address, and can have all places as long as no other address
+//! needs one.
 //!
-//! Invariants: at most `max` places are taken. At most `LEAVING_MAX` connections that lost their places are still
-//! closing; beyond that new connections are refused, so that the number of open sockets is bounded.
+//! Invariants: at most `max` places are taken. At most `LEAVING_MAX` replaced connections are still closing.
+//! At that limit new connections are refused, so that the number of open sockets is bounded.
 
 use std::collections::HashMap;
 use std::io;
@@ -35,12 +37,13 @@ const LEAVING_MAX: usize = 64;
 /// The pause between two attempts to get a connection slot (a place).
 const WAIT_STEP: Duration = Duration::from_millis(100);
 
-/// How long, in microseconds, further connections from a refused address are refused without a new search for a
-/// connection to replace. Each search takes a few microseconds, and many connections may arrive at once.
+/// How long a refusal is cached, in microseconds. During this time, further connections from the same
+/// address are refused without searching for a connection to replace. The cache saves time, because each
+/// search takes a few microseconds and many connections may arrive at once.
 const REFUSED_FOR_US: u64 = 10_000;
 
-/// The factor by which a producer may be quiet for longer than other connections before it can be replaced. A producer
-/// that is disconnected loses no records, but it has to connect again.
+/// A producer can be replaced only after it has been quiet for `PRODUCER_PATIENCE` times as long as other
+/// connections. A disconnected producer loses no records, but it has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
@@ -57,14 +60,15 @@ struct Seats {
     seats: HashMap<u64, Arc<Seat>>,
     taken_before: u64,
     leaving: usize,
-    /// The address that was refused last, and the time until which it is refused again.
+    /// The most recently refused address, and the time until which its further connections are refused too.
     refused: Option<(IpAddr, u64)>,
 }
 
 /// The state of one connection.
 struct Seat {
     from: IpAddr,
-    /// The time at which the client last sent bytes, or last stopped or resumed reading the output of the broker.
+    /// The time of the client's last activity. Activity means that the client sent bytes, or that it stopped
+    /// or resumed reading the broker's output.
     since_us: AtomicU64,
     is_valid: AtomicBool,
     produces: AtomicBool,
@@ -208,7 +212,8 @@ impl Place {
         self.seat.from
     }
 
-    /// Releases the connection's slot while the connection stays open, because it now counts towards another limit.
+    /// Releases the connection's slot but leaves the connection open. Used when the connection starts to count
+    /// towards a different limit.
     pub fn give_back(&self) {
         if let Some((places, number)) = &self.of {
             places.state.lock().seats.remove(number);
@@ -225,7 +230,8 @@ impl Place {
         self.seat.produces.store(true, Ordering::Relaxed);
     }
 
-    /// Sets who is waiting: the client for the broker (`true`, the initial state), or the broker for the client.
+    /// Sets which side is waiting. `true`, the initial state, means that the client waits for the broker.
+    /// `false` means that the broker waits for the client.
     pub fn serve(&self, is_served: bool) {
         self.seat.is_served.store(is_served, Ordering::Relaxed);
     }

@@ -1,12 +1,13 @@
 //! The broker's async runtime, which continues to serve clients while a disk hangs.
 //!
-//! A small record is written in the thread of the task that received it, because that is faster than waking another
-//! thread. If the disk hangs (for example because a snapshot freezes the file system), this thread hangs with it.
-//! The log makes sure that there is only one such thread. The runtime therefore has at least two threads.
+//! A small record is written in the thread of the task that received it, because that is faster than waking
+//! another thread. If the disk hangs (for example because a snapshot freezes the file system), this thread
+//! hangs too. The log ensures that at most one runtime thread writes in this way. The runtime has at least
+//! two threads, so another one remains to serve clients.
 //!
-//! A second thread alone is not enough. Idle threads of the runtime sleep, and one of them waits for sockets and timers
-//! on behalf of all. If that thread starts a task and hangs, nothing wakes the others. So a thread outside of the
-//! runtime periodically wakes one of them.
+//! A second thread alone is not enough. Idle threads of the runtime sleep, and only one of them waits for
+//! sockets and timers. If that thread starts a task and hangs, nothing wakes the others. So a thread outside
+//! of the runtime periodically wakes one of them.
 
 use std::io;
 use std::thread::{Builder, available_parallelism, sleep};
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-/// The longest time for which a thread that hangs can keep the others from serving clients.
+/// The interval at which a sleeping runtime thread is woken. A thread that hangs can delay clients by this
+/// interval at most.
 const WAKE_EVERY: Duration = Duration::from_millis(500);
 
 pub fn start() -> io::Result<Runtime> {
@@ -25,7 +27,7 @@ pub fn start() -> io::Result<Runtime> {
     Builder::new().name("runtime waker".to_owned()).stack_size(64 << 10).spawn(move || {
         loop {
             sleep(WAKE_EVERY);
-            // A new task wakes a thread that sleeps.
+            // Spawning an empty task wakes one of the runtime's sleeping threads.
             handle.spawn(async {});
         }
     })?;

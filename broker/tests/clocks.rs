@@ -183,8 +183,8 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
         let pattern = "m/#".parse().expect("a pattern");
         client.first_since(&pattern, partition, now - 1_000_000, time_of).await.expect("found")
     });
-    // The record at offset 3000 was measured at the requested time. A record that is dated a day
-    // ahead may be found instead, if it is stored a little earlier.
+    // The record at offset 3000 has the requested timestamp. The search may stop a little earlier,
+    // at a record whose timestamp is a day ahead.
     assert!((2985..=3000).contains(&found.0), "{found}");
     broker.end();
 }

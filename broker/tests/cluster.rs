@@ -70,8 +70,8 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
     let mut cluster = Cluster::start(3, SMALL);
     let mut nc = cluster.nc(3);
     assert!(nc.ask("PRODUCE|t|k|before").starts_with("ACK|"));
-    // Broker 3 leads the metadata and all partitions, so no new leader can tell it that it has lost
-    // the majority.
+    // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
+    // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
         let order = json!({ "group": group, "to": 3 });
         wait_for("broker 3 leads", || cluster.post(3, "/cluster/transfer-leader", &order).0 == 200);
@@ -85,7 +85,8 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
         nc.refused(command, "unavailable");
         assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", asked.elapsed());
     }
-    // Records with headers that arrive together do not wait for a majority one after another.
+    // Several records with headers are sent together. The broker must not wait for a majority
+    // separately for each of them.
     let asked = Instant::now();
     nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
     for _ in 0..20 {
@@ -160,7 +161,7 @@ fn a_member_is_not_started_without_the_others() {
 fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     let mut cluster = Cluster::start(3, SMALL);
     for to in [3, 2] {
-        // The request goes to a broker that need not be the leader.
+        // The request is sent to broker 1, because any broker accepts it, not only the leader.
         let body = json!({ "group": "partition 0", "to": to });
         let text = cluster.done(1, "/cluster/transfer-leader", &body);
         assert_eq!(text, format!("broker {to} leads partition 0"));
@@ -289,8 +290,8 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
             Some(nc.ask(&format!("REGISTER_CONSUMER|{id}|1"))).filter(|ok| ok.starts_with("OK|"))
         })
     };
-    // These consumers register first. If connected consumers could expire, these would expire
-    // before the consumer named "gone".
+    // These consumers stay connected, so they must not expire. They register first, so a wrong
+    // expiry would affect them before the consumer named "gone".
     let _idle = [1, 2, 3].map(|id| {
         let mut nc = cluster.nc(id);
         register(&mut nc, &format!("connected{id}"));

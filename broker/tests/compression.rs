@@ -1,5 +1,5 @@
-//! Closed segments are compressed automatically. Readers get the same records as before, and so do
-//! readers after a restart.
+//! Tests that closed segments are compressed automatically. Readers must get the same records as
+//! before the compression, even after a restart.
 
 mod support;
 
@@ -9,7 +9,7 @@ use support::{BrokerProcess, Nc, wait_for};
 
 const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-bytes", "1048576"];
 
-/// Returns a payload of about the size that a producer sends each second.
+/// Returns a payload that is about as large as one of the samples that a producer sends each second.
 fn payload(n: u64) -> String {
     format!(
         r#"{{"ts":{},"v":{}.{},"unit":"percent","host":"web{}","cores":4}}"#,

@@ -30,7 +30,7 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
     client.read_exact(&mut status).await.expect("an answer");
     assert_eq!(&status, b"HTTP/1.1 200");
     stopping.cancel();
-    // The deadline is shorter than the minute after which every connection is closed.
+    // The broker closes every connection after a minute anyway, so this timeout must be shorter.
     let ended = timeout(Duration::from_secs(30), served).await.expect("the connection is closed");
     ended.expect("no panic").expect("no error");
 }

@@ -137,9 +137,9 @@ fn partition_log(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.data_dir(id).join("partition_0.log/00000000000000000000.log")
 }
 
-/// Isolates the leader and sends it three records. Each one is sent when the record before it is on
-/// the leader's disk, so each record becomes an entry of its own. No other broker gets them. If the
-/// leader stops leading before it has written all three, ends the isolation and returns `None`.
+/// Isolates the leader and sends it three records, which no other broker receives. Each record is
+/// sent after the previous one is on the leader's disk, so that it becomes a separate log entry. If
+/// the leader steps down before it has written all three, ends the isolation and returns `None`.
 fn writes_alone(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
     let leader = cluster.agreed_leader("partition 0");
     let fault = |fault: &str| {
@@ -167,8 +167,8 @@ fn writes_alone(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
 #[test]
 fn what_a_leader_wrote_alone_goes_though_its_disk_is_damaged_in_the_middle_of_it() {
     let mut cluster = Cluster::start(3, &["--partitions", "1", "--allow-faults"]);
-    // An isolated broker still leads for a second at most. On a busy machine, it may not write all
-    // three records in that time.
+    // An isolated leader steps down within a second. On a busy machine, it may not write all three
+    // records in that time, so the test makes several attempts.
     let (leader, texts) = (0..20)
         .find_map(|attempt| writes_alone(&cluster, attempt))
         .expect("a leader writes three records while it is alone");
@@ -224,8 +224,8 @@ fn a_broker_that_was_away_catches_up_from_the_log() {
 #[test]
 fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
     let flags = ["--partitions", "1", "--segment-bytes", "1048576", "--retention-bytes", "2097152"];
-    // These payloads are all alike. If they were compressed, they would be too small for retention
-    // to delete them soon.
+    // Compression is turned off. The payloads are all alike, so compressed segments would be tiny
+    // and would take long to reach the retention limit.
     let flags = [&flags[..], &["--compression", "none"]].concat();
     let mut cluster = Cluster::start(3, &flags);
     let mut nc = cluster.nc(1);
@@ -260,8 +260,8 @@ fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
         records.iter().filter(|record| record.1 >= start).cloned().collect()
     };
     assert_same(&from_start(&of_three), &from_start(&of_one));
-    // Broker 3 also has a copy of the producers' sequence numbers. So it recognizes repeated
-    // records now that it leads.
+    // Broker 3 also has a copy of the producers' sequence numbers. So when it becomes the leader,
+    // it must recognize repeated records.
     let transfer = json!({ "group": "partition 0", "to": 3 });
     cluster.done(1, "/cluster/transfer-leader", &transfer);
     let mut nc = cluster.nc(3);

@@ -55,7 +55,8 @@ fn a_folder_without_permission_is_named() {
         fs::create_dir(&locked).expect("made");
         fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("set");
-        // The program may be in a folder that only root can open, such as one under /root.
+        // The program is copied, because it may be in a folder that only root can open, such as one
+        // under /root.
         let command = command(&locked.join("data"), &[]);
         let program = folder.path().join("broker");
         fs::copy(command.get_program(), &program).expect("copied");

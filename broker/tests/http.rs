@@ -100,7 +100,8 @@ fn last_shows_the_newest_record_of_each_topic() {
     let shown = last["records"].as_array().expect("a list").iter();
     let shown: Vec<_> = shown.map(|record| record["topic"].clone()).collect();
     assert_eq!((shown, &last["left_out"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
-    // With a condition, the topics whose newest records meet it are shown, however old these are.
+    // With a `where` condition, a topic is shown if its newest record meets the condition, however
+    // old that record is.
     produce(&mut nc, "b/y", &json!({"state": "firing"}));
     produce(&mut nc, "b/z", &json!({"state": "ok"}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring");
@@ -153,7 +154,7 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
     for ts in [minute(2) + 5000, to - 1000] {
         produce(&mut nc, "metrics/docker/h/cpu", &json!({"ts": ts, "value": 7, "unit": "percent"}));
     }
-    // A topic without one-minute summaries (rollups) is read from its samples.
+    // If a topic has no one-minute summaries (rollups), its history is computed from its samples.
     produce(&mut nc, "metrics/docker/g/cpu", &json!({"ts": to - 2_000_000, "value": 5}));
     let from = to - 3_600_000;
     let path = format!("/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points=1000");
@@ -185,7 +186,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
         produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
     }
     // The first of these one-minute rollups is already part of the last five-minute rollup. The
-    // second one fills a gap in the five-minute rollups, as a restart of the producer leaves it.
+    // second one fills a gap in the five-minute rollups. Such gaps occur when a producer restarts.
     for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
     }
@@ -193,11 +194,13 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     for (back_ms, value) in [(MINUTE + 1, 50), (1000, 7)] {
         produce(&mut nc, "metrics/docker/h/cpu", &sample(back_ms, value));
     }
-    // At first, the producer of this topic made no five-minute rollups.
+    // The oldest data of this topic has only a one-minute rollup, because its producer made no
+    // five-minute rollups at that time.
     produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
     produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
     produce(&mut nc, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
-    // The first topic is too new for a five-minute rollup. The other one has no rollups.
+    // The container `young` is too new to have a five-minute rollup. The container `g` has no
+    // rollups at all.
     produce(&mut nc, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
     produce(&mut nc, "metrics/docker/young/cpu", &sample(1000, 5));
     produce(&mut nc, "metrics/docker/g/cpu", &sample(2_000_000, 6));
@@ -626,8 +629,8 @@ fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
             produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
-    // The following records are more data than one request may read. So the request reads only the
-    // first records of each time step of its answer.
+    // The following records exceed the amount of data that one request may read. So the request
+    // reads only the first records of each time step.
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));
@@ -757,8 +760,8 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     assert_eq!(status, 400);
 }
 
-/// The description of the HTTP interface (`/openapi.json`) contains every `.route("…", get(…))` of
-/// the sources, and no other route.
+/// The OpenAPI description (`/openapi.json`) must list exactly the routes that the source code
+/// defines with `.route("…", get(…))`.
 #[test]
 fn the_description_names_every_route() {
     let (_folder, broker) = broker();
@@ -781,8 +784,8 @@ fn the_description_names_every_route() {
                 for part in source.split(".route(\"").skip(1) {
                     let (path, rest) = part.split_once("\", ").expect("a path");
                     let method = rest.split('(').next().expect("a method");
-                    // The sources write `{*name}` for the rest of a path, and the description
-                    // writes `{name}`.
+                    // A wildcard for the rest of a path is `{*name}` in the source code, but
+                    // `{name}` in the OpenAPI description.
                     routes.insert((path.replace("{*", "{"), method.to_owned()));
                 }
             }

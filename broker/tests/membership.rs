@@ -98,7 +98,7 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     assert_eq!(status, 409, "one of two would be no majority: {text}");
     assert!(text.contains("dead: 2"), "{text}");
     cluster.done(1, "/cluster/replace", &replace);
-    // A repeated request, as after an answer that was lost, does no harm.
+    // Repeating the request does no harm. A client would repeat it if the answer were lost.
     cluster.done(3, "/cluster/replace", &replace);
     cluster.start_one(4);
     wait_for_voters(&cluster, 1, &[1, 3, 4]);
@@ -124,7 +124,7 @@ fn a_copy_of_a_folder_does_not_join_beside_the_original() {
     let (status, said) = BrokerProcess::spawn(&folder, &flags).wait_for_end();
     assert!(!status.success() && said.contains("is already running at"), "{said}");
     assert!(said.contains(&cluster.peer(2).to_string()), "{said}");
-    // With its own folder, the broker may start at another address.
+    // Broker 2 may start at a new address if it uses its original data folder.
     cluster.kill(2);
     BrokerProcess::start_with(&cluster.data_dir(2), &flags);
 }
@@ -189,8 +189,8 @@ fn one_alone_notes_who_it_is_and_that_its_partitions_are_here() {
         let kept = std::fs::read_to_string(&identity).expect("its identity");
         serde_json::from_str(&kept).expect("JSON")
     };
-    // The broker stores these fields of `broker.json` before it serves clients, and the others
-    // later.
+    // The broker stores the fields `incarnation` and `cluster` in `broker.json` before it serves
+    // clients. It stores the other fields later.
     let at_first = kept();
     for name in ["incarnation", "cluster"] {
         assert_eq!(at_first[name].as_str().map(str::len), Some(32), "{name} of {at_first}");
@@ -216,8 +216,8 @@ fn a_first_start_that_was_cut_off_does_not_say_how_many_partitions_there_are() {
 fn one_alone_that_was_stopped_before_its_partitions_began_begins_them() {
     let folder = tempfile::tempdir().expect("a folder");
     drop(BrokerProcess::start(folder.path()));
-    // The next lines simulate a first start that was interrupted after the first entries of the
-    // metadata were written, but before the first entries of the partitions.
+    // The next lines simulate an interrupted first start. The first entries of the metadata were
+    // written, but the partitions have no entries yet.
     let identity = folder.path().join("broker.json");
     let kept = std::fs::read_to_string(&identity).expect("its identity");
     let mut kept: Value = serde_json::from_str(&kept).expect("JSON");

@@ -34,7 +34,7 @@ fn hours_are_kept_when_their_samples_are_deleted() {
         // Metrics that users publish themselves have no rollups.
         produce(&mut nc, "metrics/shop/orders", &json!({"ts": hour(back), "value": value}));
     }
-    // With the prefix `rollup/30d/`, this topic would be longer than a topic may be.
+    // With the prefix `rollup/30d/`, this topic would exceed the maximum length of a topic.
     let longest = format!("metrics/{}", "x".repeat(247));
     produce(&mut nc, &longest, &json!({"ts": hour(2), "value": 1}));
     fill(&mut nc);

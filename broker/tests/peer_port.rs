@@ -1,5 +1,5 @@
-//! A client that can connect to the port for brokers, but is not a member of the cluster, changes
-//! nothing, whatever it sends.
+//! Tests that a client that is not a member of the cluster cannot change anything through the port
+//! for brokers, whatever it sends.
 
 mod support;
 
@@ -127,8 +127,8 @@ fn who_is_no_member_is_told_nothing_and_changes_nothing() {
         assert!(!cluster.get(at.id.0, "/cluster").1.contains(&id));
         assert!(!cluster.get(at.id.0, "/debug/events").1.contains(&id));
     }
-    // A client that knows the cluster's id is refused too, if it uses a number that no broker has,
-    // or the number of the broker that it connects to.
+    // Even a client that knows the cluster's id is refused if it claims a wrong broker number. The
+    // test tries an unknown number, and the number of the receiving broker itself.
     let stranger = Voice::new(id);
     let body = vote_request(u64::MAX, STRANGER);
     for at in peers(&cluster) {

@@ -258,8 +258,8 @@ fn produce_once_appends_once_whatever_the_connection() {
     assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
     let first = nc.ask("PRODUCE_ONCE|10000|t|k|v");
     assert_eq!(nc.ask("PRODUCE_ONCE|10000|t|k|v"), first);
-    // A sequence number may be far below the highest one that the producer has used. Otherwise, a
-    // producer that once used a huge number could not use any lower one.
+    // The broker accepts a sequence number far below the producer's highest one. Otherwise, a
+    // single huge number would prevent the producer from ever using lower numbers.
     let second = nc.ask("PRODUCE_ONCE|1|t|k|v");
     assert!(second.starts_with("ACK|t|1|"));
     assert_eq!(nc.ask("PRODUCE_ONCE|1|t|k|v"), second);
@@ -523,7 +523,7 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
     let mut nc = broker.connect();
     nc.send("SUBSCRIBE|t");
     nc.expect("OK");
-    // The client sends far more records than the broker answers after one read from the connection.
+    // The client sends far more records than the broker can take in one read from the connection.
     // So the broker always has more input to read.
     let writer = nc.socket.try_clone().expect("cloned");
     let sender = std::thread::spawn(move || {
@@ -615,8 +615,8 @@ fn an_acknowledgement_does_not_pass_what_another_pattern_is_still_owed() {
     broker.kill();
     let broker = BrokerProcess::start(folder.path());
     let positions = broker.connect().ask("REGISTER_CONSUMER|c|1");
-    // Either the older records were sent before the ACK was read, or the consumer will still get
-    // them.
+    // The ACK must not skip the older records of topic `b`. Either they were sent before the broker
+    // read the ACK, or the stored position is still 0, so that the consumer gets them later.
     let owed = positions.contains(&format!("{p}:0"));
     assert!(owed || sent >= 499, "{sent} sent, {positions}");
 }

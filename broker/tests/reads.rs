@@ -1,12 +1,13 @@
-//! After a record was acknowledged or shown to a client, every broker shows it.
+//! Tests that every broker returns a record once any client has received the record or its
+//! acknowledgement.
 
 mod support;
 
 use support::cluster::Cluster;
 use support::{Nc, wait_for};
 
-/// The number of records. There are many, because a broker that wrongly reads only its own copy
-/// misses just some of them: about one in seven.
+/// The number of records. Many are needed to detect a broker that wrongly reads only its own copy
+/// of the log, because such a broker misses only about one record in seven.
 const ROUNDS: u64 = 100;
 
 /// Returns the number of records in a multi-line reply. This number is the field after the first
@@ -21,8 +22,8 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
     let cluster = Cluster::start(3, &["--partitions", "2"]);
     let mut brokers: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.nc(id))).collect();
     for round in 0..ROUNDS {
-        // The brokers' roles rotate in each round. So each broker is asked after a record was
-        // stored through another broker.
+        // The brokers' roles rotate in each round. So every broker is asked for a record that was
+        // produced through another broker.
         brokers.rotate_left(1);
         let [(_, producer), (id, reader), (_, other)] = &mut brokers[..] else { panic!("three") };
         let acked = producer.ask(&format!("PRODUCE|seen/t|key|{round}"));

@@ -55,8 +55,8 @@ fn what_is_too_much_is_dropped_and_everyone_is_told() {
         let answer = nc.listing("FETCH|#|0|0|1|0").swap_remove(0);
         if let Some(text) = answer.strip_prefix("ERR|offset_out_of_range|") {
             let start = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(text);
-            // Retention may have run before the last records came in. Then it deletes more when it
-            // runs again.
+            // Retention may have run before the last records arrived. In that case, the loop waits
+            // for the next run of retention, which deletes more.
             if (2001 - start) * payload.len() as u64 <= KEPT_BYTES {
                 break start;
             }

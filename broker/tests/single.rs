@@ -1,5 +1,5 @@
-//! Tests a single broker, which commits without openraft: it shuts down under load, and it becomes
-//! a cluster under load.
+//! Tests a single broker, which commits records without openraft. The tests shut the broker down
+//! under load, and grow it into a cluster under load.
 
 mod support;
 
@@ -25,7 +25,7 @@ fn a_shutdown_under_load_loses_and_repeats_no_record() {
 
 #[test]
 fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
-    // The retention leaves room for all records of the load.
+    // The retention limit is high enough to keep all records that the test's clients produce.
     let flags = [
         "--partitions=1",
         "--segment-bytes=1048576",

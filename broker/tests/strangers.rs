@@ -79,8 +79,8 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
 /// finish, the broker does not read from the connection.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
-    /// The time limit for an answer. It is shorter than the time for which a request may wait
-    /// because too many others are in progress.
+    /// The time limit for an answer. It is shorter than the time that the broker lets a request
+    /// wait when too many requests are in progress.
     const SOON: Duration = Duration::from_secs(8);
     let (_folder, broker) = started_with(&[]);
     let mut nc = broker.connect();
@@ -153,7 +153,8 @@ fn unfinished_long_lines_make_room_for_others() {
     assert!(broker.connect().ask(&half).starts_with("ACK|t|"));
 }
 
-/// Each topic is compared with thousands of patterns before it is clear that none matches.
+/// Expensive subscriptions must not delay other clients. In this test, each topic must be compared
+/// with thousands of patterns to find that none matches.
 #[test]
 fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
     const LEVELS: u32 = 13;

@@ -1,7 +1,8 @@
-//! `aklight alerts`: shows alerts, acknowledges and mutes them, and tests the messages about them.
+//! `aklight alerts`: shows, acknowledges and mutes alerts, and tests the delivery of alert messages.
 //!
-//! Alerts are read from the newest records under `alerts/`, consumers from `consumers/`, and the results of messages
-//! from `deliveries/`. Any broker can be asked. [`acting`] acknowledges and mutes, [`testing`] sends test messages.
+//! The command reads the newest records under three topic prefixes: `alerts/` (the alerts), `consumers/`
+//! (the state of the consumers), and `deliveries/` (whether messages were delivered). Any broker can be
+//! asked. [`acting`] acknowledges and mutes alerts, and [`testing`] sends test messages.
 
 mod acting;
 mod testing;

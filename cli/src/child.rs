@@ -1,4 +1,5 @@
-//! Starts this program again, as a child process that does not outlive its parent: for `up` and `chaos`.
+//! Starts this same program as a child process that does not outlive its parent. The commands `up` and
+//! `chaos` use this module.
 //!
 //! The child is in a process group of its own, so that Ctrl-C in the terminal reaches only the parent. The kernel sends
 //! the child a signal if the parent dies unexpectedly. For the kernel, the parent is the *thread* that started the
@@ -31,8 +32,8 @@ pub fn command(args: &[String], on_our_death: Signal) -> Command {
         if getppid() != parent {
             return Err(Errno::ESRCH.into());
         }
-        // The parent may block signals to receive them through a file descriptor. The child must receive them in the
-        // usual way.
+        // Unblocks all signals, so that the child receives them in the usual way. The parent may have blocked
+        // them in order to read them from a file descriptor.
         SigSet::empty().thread_set_mask()?;
         Ok(())
     };

@@ -1,4 +1,5 @@
-//! Connects commands to a broker: the flag that names the brokers, a runtime, and a connection.
+//! Helpers for commands that connect to a broker: the flag that lists the brokers, the async runtime,
+//! and the function that opens a connection.
 
 use std::future::Future;
 use std::process;
@@ -33,7 +34,7 @@ fn brokers(list: &str) -> Result<Brokers, String> {
 }
 
 impl BrokerListArgs {
-    /// Returns the configuration of a client, with a name that no other running command has.
+    /// Returns the configuration of a client. The client's name is unique among all running commands.
     pub fn config(&self) -> ClientConfig {
         ClientConfig::new(self.brokers.0.clone(), &format!("cli-{}", process::id()))
     }
@@ -62,14 +63,15 @@ impl BrokerListArgs {
     }
 }
 
-/// Returns the default HTTP address of the broker that clients reach at `address`.
+/// Returns the default HTTP address of a broker. `address` is the broker's address for clients.
 pub fn http_beside(address: &str) -> Option<String> {
     let (host, port) = address.rsplit_once(':')?;
     let port = port.parse::<u16>().ok()?.checked_add(HTTP_ABOVE)?;
     Some(format!("{host}:{port}"))
 }
 
-/// Runs a command that waits for the network. One thread is enough for all of its tasks.
+/// Runs an async command to completion. The runtime has only one thread, which is enough because
+/// commands mostly wait for the network.
 pub fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

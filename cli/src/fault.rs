@@ -1,8 +1,8 @@
 //! `aklight fault`: makes a broker fail on purpose, to see how the cluster reacts.
 //!
-//! The command may be sent to any broker. The broker that it names carries it out, but only if it was started with
-//! `--allow-faults`. A broker that simulates its death still accepts such commands, so that the simulation can be
-//! stopped.
+//! The request may be sent to any broker, and it names the broker that is to fail. That broker simulates
+//! the fault only if it was started with `--allow-faults`. A broker that simulates its death still
+//! accepts such requests, so that the simulation can be stopped.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! `aklight fetch`: prints stored records: from an offset on, of a span of time, or the newest ones.
+//! `aklight fetch`: prints stored records. The user selects them by a start offset or a time span, or
+//! asks for the newest records.
 
 use std::process::ExitCode;
 use std::time::Duration;

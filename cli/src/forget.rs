@@ -1,4 +1,5 @@
-//! `aklight forget`: removes a machine or a consumer that no longer exists from all views, and ends its alerts.
+//! `aklight forget`: hides a machine or a consumer in all views, and ends its alerts. It is meant for
+//! machines and consumers that no longer exist.
 //!
 //! The command writes a record: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
 //! `forgotten`. Every program that shows or checks machines reads these records. Such a record applies until the
@@ -29,7 +30,8 @@ pub struct ForgetArgs {
     brokers: BrokerListArgs,
 }
 
-/// Forgets the machine with this name, or the consumer with this name if there is no such machine.
+/// Marks the machine with the given name as forgotten. If there is no such machine, marks the consumer
+/// with that name instead.
 pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
     let name = &args.name;
     let what = block_on(async {
@@ -67,7 +69,8 @@ pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
 
 async fn forget_machine(client: &mut Client, producer: &str) -> anyhow::Result<()> {
     let own = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
-    // The record has the key of the machine's own samples, so that later samples follow it in the same partition.
+    // The record that marks the machine as forgotten gets the same key as the machine's samples. Later
+    // samples are then stored after it in the same partition.
     let key = own.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
     let word = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });

@@ -1,8 +1,9 @@
 //! Sends the requests of subcommands to brokers over HTTP: queries (GET), and orders that change something (POST).
 //!
-//! Several addresses may be given, one for each broker. A query is sent to one broker after another until one answers.
-//! An order is sent to the next broker only if the connection to the previous broker could not be opened, so that no
-//! order is carried out twice. If a broker refuses a request, the broker's message is shown.
+//! Several addresses may be given, one for each broker. A query is sent to one broker after another
+//! until one answers. An order must not be carried out twice, so the next broker is tried only if the
+//! connection to the previous broker could not be opened. If a broker refuses a request, the broker's
+//! message is shown.
 
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a query may take. A healthy broker answers at once.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout of a POST request, such as one that removes a broker. The broker's own timeout for the work is shorter.
-/// So a broker that does not answer within this timeout is paused or disconnected.
+/// The timeout of a POST request, such as one that removes a broker. It is longer than the broker's own
+/// timeout for the work, so it expires only if the broker is paused or disconnected.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flags of every command that uses HTTP.
@@ -58,7 +59,8 @@ impl HttpArgs {
         Http::new(self.addresses())
     }
 
-    /// Returns a client that asks only the first broker, because the answer is about that broker.
+    /// Returns a client that asks only the first broker of the list. It is for requests whose answer
+    /// describes one particular broker.
     pub fn first(&self) -> anyhow::Result<Http> {
         Http::new(self.addresses().into_iter().take(1).collect())
     }
@@ -84,7 +86,8 @@ impl Http {
             match self.client.get(&url).timeout(QUESTION_TIMEOUT).send().await {
                 Ok(response) if response.status().is_success() => {
                     let answer = response.json().await;
-                    // The next query goes to this broker first, because waiting for a silent broker costs time.
+                    // Moves the broker that answered to the front of the list, so that the next query does not wait for
+                    // a silent broker again.
                     self.addresses[..=n].rotate_right(1);
                     return answer.with_context(|| {
                         format!("{url} does not answer in JSON: is this the HTTP port of a broker?")

@@ -63,13 +63,14 @@ pub struct Output {
     format: Format,
     stream: AutoStream<io::Stdout>,
     topic_width: usize,
-    /// Whether any record so far had a time. Until then the table has no column for it.
+    /// Whether any record so far had a timestamp. The table gets a time column only from the first such
+    /// record on.
     has_times: bool,
 }
 
 impl Output {
-    /// Creates an output that prints to standard output. `anstream` decides from the terminal and from environment
-    /// variables such as `NO_COLOR` whether colours are printed.
+    /// Creates an output that prints to standard output. The crate `anstream` decides whether to print
+    /// colours, based on the terminal and on environment variables such as `NO_COLOR`.
     pub fn new(args: &OutputArgs) -> Self {
         let stream = anstream::stdout();
         Self { format: args.output, stream, topic_width: 0, has_times: false }

@@ -1,8 +1,9 @@
 //! `aklight produce`: appends one record from the command line, or one for each line of standard input.
 //!
-//! Lines are sent in the batches in which they arrive: typed lines at once, piped lines by hundreds. A refused line is
-//! reported with its number and does not stop the others. Records are not sent again after a lost connection. A program
-//! that needs this must register as a producer with a name, and keep its records until they are acknowledged.
+//! All lines that are available are sent as one batch. So a typed line is sent at once, and piped lines
+//! are sent several hundred at a time. A refused line is reported with its number and does not stop the
+//! others. Records are not sent again after a lost connection. A program that needs retries must
+//! register as a producer with a name, and keep its records until they are acknowledged.
 
 use std::io::{BufRead, Read};
 use std::process::ExitCode;
@@ -20,8 +21,9 @@ use tokio::sync::mpsc;
 use crate::connect::{BrokerListArgs, block_on};
 use crate::output::{Format, Output, OutputArgs};
 
-/// The maximum number of lines in one batch. It is large enough to hide a round trip, and small enough that answers
-/// arrive while more lines come.
+/// The maximum number of lines in one batch. It is large enough that the round trip to the broker adds
+/// little time per line. It is small enough that the first answers arrive while more input is being
+/// read.
 const BATCH_LINES_MAX: usize = 500;
 
 /// The arguments of `aklight produce`.

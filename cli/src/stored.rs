@@ -3,9 +3,9 @@
 //! Each partition is read one page at a time. The reader compares the next record of every partition and returns the
 //! record that arrived first. Each partition is read up to the end that it had when reading began.
 //!
-//! The line protocol does not say when a record arrived. The reader therefore uses the highest measurement time (`ts`)
-//! that it has seen in the partition so far, so that a source whose clock is slow does not disturb the order. A `ts`
-//! in the future is ignored.
+//! The line protocol does not say when a record arrived. The reader therefore estimates the arrival time
+//! as the highest measurement time (`ts`) seen in the partition so far. Using the highest time keeps a
+//! source with a slow clock from disturbing the order. A `ts` in the future is ignored.
 
 use std::collections::VecDeque;
 
@@ -18,8 +18,9 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-/// The initial number of records at the end of a partition that are searched for the newest matching records. If too
-/// few of them match, the search is repeated with eight times as many records.
+/// The number of records that are searched at first when the user asks for the newest matching records.
+/// The search covers the end of a partition. If too few records match, it is repeated with eight times
+/// as many records.
 const NEWEST_WINDOW: u64 = 1024;
 
 /// The position at which reading begins.
@@ -71,7 +72,8 @@ pub fn end(text: &str) -> Result<End, String> {
 }
 
 impl End {
-    /// Returns the end of a span that begins at `from_ms`, or `None` if the end is before the beginning.
+    /// Returns the end of the span in Unix milliseconds, given that the span begins at `from_ms`. Returns
+    /// `None` if the end is before the beginning.
     pub fn after(self, from_ms: u64) -> Option<u64> {
         const DAY_MS: u64 = 24 * 3_600_000;
         let ms = if self.ms < from_ms && self.is_time { self.ms + DAY_MS } else { self.ms };
@@ -115,7 +117,8 @@ struct Part {
 }
 
 impl Stored {
-    /// Begins to read at `from`. Each partition is read up to its offset in `ends`, or else to the end of its log.
+    /// Begins to read at `from`. Each partition is read up to its offset in `ends`. A partition that is not
+    /// listed in `ends` is read to the end of its log.
     pub async fn open(
         mut client: Client,
         pattern: &Pattern,
@@ -177,7 +180,8 @@ impl Stored {
     }
 }
 
-/// Returns some matching records of a partition from an offset on, and the offset at which to continue.
+/// Reads one page of matching records from a partition, starting at the given offset. Also returns the
+/// offset of the next page.
 async fn page(
     client: &mut Client,
     pattern: &Pattern,

@@ -22,8 +22,8 @@ use crate::connect::{BrokerListArgs, block_on};
 use crate::output::{Output, OutputArgs};
 use crate::stored::{From, Stored, moment};
 
-/// How often to check whether standard output still has a reader. A failed write would also show that the reader is
-/// gone, but nothing is written until a record arrives.
+/// How often to check whether standard output still has a reader. Without this check, a closed pipe
+/// would be noticed only when the next record arrives and the write fails.
 const READER_CHECK: Duration = Duration::from_millis(500);
 
 /// The arguments of `aklight tail`.
@@ -68,7 +68,8 @@ pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
 
 /// Prints records until an error occurs.
 async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
-    // This connection fails at once if the address is wrong. The subscription would only try to reconnect for ever.
+    // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
+    // would keep trying to connect instead of reporting the error.
     let config = args.brokers.config_with_headers();
     let client = Client::connect(config.clone()).await?;
     let mut output = Output::new(&args.output);

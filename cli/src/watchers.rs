@@ -1,8 +1,8 @@
 //! Finds out which consumers are working, from the records that they write to `consumers/{id}`.
 //!
-//! A consumer writes a record every four seconds. The time of its newest record shows whether the consumer is still
-//! working. If a consumer seems silent, its clock may only be slow, so the program waits a few seconds for a newer
-//! record.
+//! A consumer writes a record every four seconds. The time of its newest record shows whether the
+//! consumer is still working. An old timestamp may also mean that the consumer's clock is slow, so in
+//! that case the program waits a few seconds for a newer record.
 
 use std::time::Duration;
 
@@ -52,7 +52,8 @@ impl Watcher {
         Self { works, ..self }
     }
 
-    /// Describes what the consumer watches and where its alerts go, or since when it has not been working.
+    /// Describes the consumer. For a working consumer, the text says what it watches and where its alerts
+    /// go. For any other consumer, it says when the consumer stopped working.
     pub fn described(&self) -> String {
         let Self { id, record, .. } = self;
         let id = printable(id.as_bytes());

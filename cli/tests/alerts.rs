@@ -175,7 +175,8 @@ fn an_alert_is_listed_acknowledged_muted_and_its_messages_seen() {
     assert!(stdout_of(&["alerts", "list", "--all", &scene.brokers]).contains("ok"));
 }
 
-/// Without a working consumer, an empty list of alerts must not look as if all were well.
+/// If no consumer is working, the command must say so. Otherwise an empty list of alerts would suggest
+/// that all is well.
 #[test]
 fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten() {
     let scene = Scene::open();
@@ -187,7 +188,8 @@ fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten()
     scene.until_registered(&mut consumer);
     scene.sample("web", now_ms(), 90.0);
     wait_until("it fires", || scene.list().len() == 1);
-    // The consumer has no channel to notify people. The webhook is set up for this command only.
+    // The webhook is configured only for the command `aklight alerts test`. The consumer itself has no
+    // notification channel.
     let url = hook();
     let mut test = aklight(&["alerts", "test", &scene.brokers]);
     let output = test.env("AKLIGHT_WEBHOOK_URL", url).output().expect("run");
@@ -249,8 +251,8 @@ async fn until_recorded(scene: &Scene, containers: usize, state: &str) {
     }
 }
 
-/// More alerts fire at once than fit into the consumer's queue of unsent alert records
-/// (`ANNOUNCEMENTS_MAX`). The broker is killed while these records are being stored.
+/// So many alerts fire at once that their records overflow the consumer's queue (`ANNOUNCEMENTS_MAX`).
+/// The broker is killed while these records are being stored.
 #[tokio::test]
 async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
     const CONTAINERS: usize = 5_000;
@@ -281,8 +283,8 @@ match = "metrics/docker/+/cpu"
 absent = "1s"
 "#;
 
-/// A producer measures less often than the rule for silent machines expects. The test kills the
-/// producer, runs `aklight forget` for its machine, and then starts the producer again.
+/// The rule for silent machines expects samples more often than this test's producer sends them. The
+/// test kills the producer, runs `aklight forget` for its machine, and then starts the producer again.
 #[test]
 fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     let scene = Scene::open();
@@ -319,15 +321,16 @@ fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     wait_until("it is back", || firing() == ["used"]);
 }
 
-/// Samples that a script sends may have any key.
+/// A forgotten machine must reappear when it sends samples again. This must work with any record key,
+/// because a script that sends samples may choose its own key.
 #[test]
 fn a_forgotten_machine_is_back_whatever_the_key_of_its_samples() {
     let scene = Scene::open();
     std::fs::write(scene.path("rules.toml"), GOING).expect("written");
     let mut consumer = Running::start(scene.consumer());
     scene.until_registered(&mut consumer);
-    // All samples have the key `k`. For at least one of these machines, a record with the machine's
-    // name as its key would be stored in another partition than the samples.
+    // All samples have the key `k`. The test uses several machines so that at least one machine's name, used
+    // as a key, maps to a different partition than `k` does.
     let machines = ["a", "b", "c", "d", "e", "f"];
     let send = |value: &str| {
         for machine in machines {

@@ -135,8 +135,8 @@ fn a_restore_that_cannot_be_leaves_all_as_it_was() {
     assert!(broker.fetched()[0].contains("second"));
     broker.end();
 
-    // The restore is given `other/data` instead of `other`. If it accepted this folder, the records in
-    // `other/data` would be lost, and the restored records would be in `other/data/data`.
+    // The restore must refuse `other/data`, which is given here instead of `other`. Otherwise the records in
+    // `other/data` would be lost, and the restored records would end up in `other/data/data`.
     fs::write(&file, &whole).expect("written");
     let deeper = dir_flag(&other.join("data"));
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);
@@ -154,9 +154,10 @@ fn a_restore_that_cannot_be_leaves_all_as_it_was() {
     broker.end();
 }
 
-/// `kept/` contains backups of folders that earlier builds wrote. Each folder must be readable, and
-/// brokers and consumers must continue with it. Every backup has the records `record 0` to `record
-/// 99` under `a/b`, and a mute of `consumer1` that lasts for years.
+/// `kept/` contains backups of data folders from earlier builds. The current brokers and consumers must
+/// be able to read each folder and keep using it. Every backup has 100 records (`record 0` to
+/// `record 99`) in the topic `a/b`. It also has a mute in the state of `consumer1`, which lasts for
+/// years.
 #[test]
 fn the_folder_of_an_earlier_version_goes_on() {
     let kept = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/kept");
@@ -173,8 +174,8 @@ fn the_folder_of_an_earlier_version_goes_on() {
         assert!(before[0].contains("record 0") && before[99].contains("record 99"), "{before:?}");
         broker.produce("one more");
         assert_eq!(broker.fetched().len(), 101);
-        // Alerts and mutes are in the consumer's state file. If the file could not be read, the
-        // consumer would set it aside and say so.
+        // Checks that the consumer can read its old state file, which holds its alerts and mutes. If it could
+        // not, it would set the file aside and print a message.
         let offsets = format!("--offsets-dir={}", home.path().join("offsets").display());
         let mut consumer = aklight(&["consumer", "--id=consumer1", &offsets, &broker.brokers]);
         consumer.stderr(Stdio::piped());

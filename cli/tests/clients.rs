@@ -131,7 +131,8 @@ fn tail_begins_with_what_is_new_and_ends_with_its_reader() {
     produce_lines(&broker, "a/b", "old\n");
     let mut tail = Running::start(aklight(&["tail", "a/b", "--output=json", to]));
     let mut n = 0;
-    // Records that are stored before the subscription exists are not shown.
+    // The test stores records until one is shown, because the command misses those that are stored before it
+    // has subscribed.
     wait_until("a fresh record is shown", || {
         n += 1;
         produce_lines(&broker, "a/b", &format!("fresh {n}\n"));

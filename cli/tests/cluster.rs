@@ -14,7 +14,8 @@ use support::{Running, aklight, run, stdout_of};
 /// An answer: a status and a body, or `None` to close the connection without an answer.
 type Answer = Option<(u16, Value)>;
 
-/// A fake HTTP server. It answers each request with its next answer, and repeats the last one.
+/// A fake HTTP server with a list of prepared answers. Each request gets the next answer. When the list
+/// is used up, the last answer is repeated.
 struct Http {
     address: String,
     heard: Arc<Mutex<Vec<(String, Value)>>>,

@@ -69,7 +69,8 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().take_while(ends).collect()
 }
 
-/// People run the commands as they are shown, so their subcommands and flags must exist.
+/// Every subcommand and flag in the documentation must exist, because people run the commands exactly as
+/// they are shown.
 #[test]
 fn every_command_that_is_shown_is_one() {
     let mut wrong = Vec::new();

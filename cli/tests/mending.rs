@@ -1,5 +1,6 @@
-//! Tests of damage on one of three brokers' disks. The damage is reported, set aside and repaired
-//! from the other brokers, and then all three have the same records.
+//! Tests in which the data on the disk of one of three brokers is damaged. The damage must be reported,
+//! and the damaged data must be set aside and restored from the other brokers. All three brokers must
+//! then have the same records.
 
 mod support;
 
@@ -95,7 +96,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the segment of a partition and the position of a payload in it, if the payload is there.
+/// Searches a partition for a payload. Returns the segment file that contains the payload, and its
+/// position in that file.
 fn place(data: &Path, partition: u32, payload: &str) -> Option<(PathBuf, usize)> {
     let path = data.join(format!("partition_{partition}.log/00000000000000000000.log"));
     let bytes = fs::read(&path).expect("read");

@@ -41,8 +41,8 @@ impl Broker {
         format!("--brokers=127.0.0.1:{}", self.port)
     }
 
-    /// Stores records, each with its topic as its key. The payload contains these fields and the
-    /// current time.
+    /// Stores records, and uses the topic of each record as its key. Each payload consists of the given JSON
+    /// fields and the current time.
     fn store(&self, records: &[(String, Value)]) {
         let config = ClientConfig::new(vec![format!("127.0.0.1:{}", self.port)], "test");
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
@@ -115,7 +115,8 @@ fn top_by(broker: &Broker, starter: &str) -> Terminal {
     Terminal::start(&command)
 }
 
-/// Waits for the end of `top`, and checks that the terminal is in the same state as before.
+/// Waits until `aklight top` has ended, and checks that it has restored the terminal to its original
+/// state.
 fn check_end(broker: &Broker, terminal: &Terminal, code: i32) {
     terminal.wait_for_log("done");
     let screen = terminal.screen();
@@ -253,8 +254,8 @@ fn it_makes_place_for_the_shell_and_comes_back() {
     terminal.wait_for_log("ended with 0");
 }
 
-/// Waits until the shell reads the keys. Keys that are typed before may go to the program that is
-/// about to stop.
+/// Waits until the shell is reading from the terminal again. Keys that are typed earlier may be consumed
+/// by the program that is about to stop.
 fn wait_for_prompt(terminal: &Terminal) {
     wait_until("the shell is back", || {
         let screen = terminal.screen();
@@ -266,8 +267,8 @@ fn wait_for_prompt(terminal: &Terminal) {
 fn it_ends_when_its_terminal_is_closed() {
     let broker = Broker::start();
     broker.fill();
-    // In a session of its own, `top` gets no SIGHUP. It ends because it can no longer write to the
-    // terminal.
+    // `setsid` starts `top` in a new session, where it gets no SIGHUP when the terminal is closed. It must
+    // then end because its writes to the terminal fail.
     for starter in ["", "setsid -w"] {
         let mut terminal = top_by(&broker, starter);
         terminal.wait_for(&["Containers 2"]);

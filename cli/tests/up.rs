@@ -146,7 +146,7 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
     let dir = tempfile::tempdir().expect("a folder");
     let port = free_ports(3);
     for more in [&["--brokers=3"][..], &[]] {
-        // The folders and files get the permissions that an earlier version gave them.
+        // Sets the permissions of all folders and files to those that an earlier version of AKLight used.
         for path in everything_in(dir.path()) {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
@@ -185,8 +185,9 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
     assert!(stdout_of(&["fetch", "a", &brokers]).contains("kept"));
 }
 
-/// An init system starts `aklight serve`. The command keeps all data in one folder. If it is
-/// killed, its processes end too, and the next start continues with the same data.
+/// Tests `aklight serve` as an init system would run it. The command must keep all data in one folder.
+/// If it is killed, its child processes must end too, and the next start must continue with the same
+/// data.
 #[test]
 fn a_machine_is_watched_by_one_service_that_goes_on_after_a_kill() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -226,8 +227,8 @@ fn nobody_outlives_up() {
     let mut family: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
     let collectors: Vec<u32> =
         family.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
-    // Each producer has three processes that measure, and the first producer has one more, which
-    // watches containers.
+    // Each producer has three child processes that take measurements. The first producer has a fourth one,
+    // which watches containers.
     assert_eq!((family.len(), collectors.len()), (6, 7));
     family.extend(collectors);
     up.signal(Signal::SIGKILL);

@@ -15,7 +15,7 @@ struct Broker {
 }
 
 impl Broker {
-    /// Starts a broker of a cluster of one, and waits until it answers.
+    /// Starts a broker that is the only member of its cluster, and waits until it answers.
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let address = format!("127.0.0.1:{}", free_port());
@@ -95,7 +95,8 @@ fn who_is_called_wrongly_says_so_with_exit_code_2() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("holds no log"));
 }
 
-/// Returns the folder of a broker that has stored these payloads, one after another, and has ended.
+/// Starts a broker, stores the payloads one after another, and stops the broker. Returns its data
+/// folder.
 fn left_behind(payloads: &[&str]) -> tempfile::TempDir {
     let broker = Broker::start();
     for payload in payloads {

@@ -5,11 +5,11 @@
 //! imports may go in one direction only, and a file may contain one idea only. The compiler cannot
 //! check them, because every crate of the workspace may use every other crate.
 //!
-//! The test reads the sources as text. First it replaces comments, quoted texts and everything
-//! under `#[cfg(test)]` by blanks, because tests may use the clock and the disk. Then it expands
-//! `use` trees, so that `use std::{fs, io}` counts as `std::fs`. It does not know types, so a
-//! re-export under another name is not found. Exceptions are listed in tables with their reasons.
-//! An exception that is no longer needed is an error too.
+//! The test reads the sources as text. First it replaces comments and quoted texts by blanks. It also
+//! blanks everything under `#[cfg(test)]`, because tests are allowed to use the clock and the disk. Then
+//! it expands `use` trees, so that `use std::{fs, io}` counts as `std::fs`. It does not know types, so a
+//! re-export under another name is not found. Exceptions are listed in tables with their reasons. An
+//! exception that is no longer needed is an error too.
 
 #[path = "walls/circles.rs"]
 mod circles;
@@ -29,13 +29,14 @@ const CRATES: [&str; 11] = [
 ];
 
 /// The maximum number of lines of a file, not counting its tests. A longer file usually has two
-/// responsibilities. The aim is 400 lines. The other 100 allow for a table or a long description.
+/// responsibilities. Files should stay within 400 lines; the limit is 100 lines higher to allow for a
+/// table or a long description.
 const FILE_LINES_MAX: usize = 500;
 
-/// An exception to an architecture rule: a file or folder in which a forbidden name may be used,
-/// and the reason.
+/// An exception to an architecture rule. It allows a forbidden name in one file or folder, and gives the
+/// reason.
 struct Door {
-    /// A file, or the beginning of a path if it ends with `/`.
+    /// The path of a file. A path that ends with `/` stands for all files below that folder.
     place: &'static str,
     why: &'static str,
 }
@@ -117,8 +118,8 @@ fn the_log_knows_no_runtime() {
     assert!(breaches.is_empty(), "tokio in the log:\n  {}", breaches.join("\n  "));
 }
 
-/// A process that forks must have no threads and no async runtime. In the producer, only the
-/// process that measures containers has a runtime, and it does not fork.
+/// A process that forks must have no threads and no async runtime. So the producer may use a runtime
+/// only in the process that measures containers, which does not fork.
 #[test]
 fn the_producer_has_a_runtime_in_one_room() {
     let breaches: Vec<_> = sources()
@@ -141,7 +142,7 @@ fn time_is_passed_in() {
         true,
         &[
             door("common/src/clock.rs", "the clock that is passed to all other code"),
-            // The places below use tokio's clock, which simulations control.
+            // The files below may read the time directly, because they use tokio's clock, which simulations control.
             door("store/src/partition/", "how long records may wait"),
             door("store/src/writer.rs", "the time by which a caller gets an answer"),
             door("store/src/replication/asking.rs", "the time limit for asking a leader"),
@@ -277,8 +278,9 @@ fn rooms_import_one_way() {
     assert!(breaches.is_empty(), "rooms that use higher rooms:\n  {}", breaches.join("\n  "));
 }
 
-/// The protocols in `broker/src/doors/` must use the interface of the store, and not the log behind
-/// it. The compiler does not ensure this, because the log is a crate of its own.
+/// The protocols in `broker/src/doors/` must use the interface of the store, and must not use the
+/// underlying log directly. The compiler cannot enforce this, because the log is a separate crate with a
+/// public interface.
 #[test]
 fn doors_do_not_reach_behind_the_store() {
     let is_door = |source: &Source| source.path.starts_with("broker/src/doors/");

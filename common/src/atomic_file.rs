@@ -10,8 +10,9 @@ use std::path::Path;
 /// Replaces the file at `path` by `content`, durably.
 ///
 /// # Errors
-/// Returns the error of the file system. The file then usually has its old content. But if only the last step failed,
-/// the sync of the folder, the file already has the new content, and a power loss may bring back the old one.
+/// Returns the error of the file system. The file then usually has its old content. The exception is a
+/// failure of the last step, which syncs the folder. In that case the file already has the new content,
+/// but a power loss may bring back the old content.
 pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

@@ -74,7 +74,7 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// Returns a clock that stands at `wall_us` until it is moved.
+    /// Returns a clock that shows the time `wall_us` until it is advanced.
     #[must_use]
     pub fn at(wall_us: u64) -> Arc<Self> {
         Arc::new(Self { us: AtomicU64::new(wall_us) })

@@ -1,10 +1,11 @@
 //! Limits that more than one crate must agree on, each with its reason.
 
-/// The maximum length of a line of the protocol, in bytes without its newline. The option `--max-line` sets another
-/// limit for a broker. Source: PROTOCOL.md.
+/// The maximum length of a line of the protocol, in bytes, not counting the newline. A broker uses this
+/// limit unless `--max-line` sets another one. Source: PROTOCOL.md.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum length of a topic or pattern in bytes. A stored record holds the length in one byte.
+/// The maximum length of a topic or pattern, in bytes. The limit is 255 because a stored record holds
+/// the length in one byte.
 pub const TOPIC_BYTES_MAX: usize = 255;
 
 /// The maximum number of levels of a topic or pattern. It bounds the depth of every walk over the topic tree.
@@ -14,13 +15,14 @@ pub const TOPIC_LEVELS_MAX: usize = 32;
 /// `metrics/docker/{id}/{container}/{metric}` must still fit into a topic.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// The maximum number of sequence numbers that a partition remembers for each producer. The partition forgets
-/// the lowest numbers first. It refuses records with a forgotten number, because they may be duplicates. A
-/// client may have to resend all its unanswered records, so this is also its limit for unanswered records.
-/// Source: PROTOCOL.md.
+/// The maximum number of sequence numbers that a partition remembers for each producer. The partition
+/// forgets the lowest numbers first. It refuses records with a forgotten number, because they may be
+/// duplicates. This is also the maximum number of unanswered records of a client, because the client may
+/// have to resend all of them. Source: PROTOCOL.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
-/// The maximum number of headers of a record. Programs write only a few, and every reader has to process all of them.
+/// The maximum number of headers of a record. The limit is low because every reader has to process all
+/// headers. Programs normally write only a few.
 pub const HEADERS_MAX: usize = 100;
 
 /// The maximum length of a header's name, in bytes.
@@ -29,8 +31,8 @@ pub const HEADER_NAME_BYTES_MAX: usize = 255;
 /// The maximum number of records that a FETCH returns if the request does not give a maximum.
 pub const FETCH_RECORDS_DEFAULT: u64 = 1000;
 
-/// The maximum number of records that one FETCH may ask for. This keeps one listing from blocking its connection for
-/// longer than a second or so on a slow network.
+/// The maximum number of records that one FETCH may ask for. With this limit, one reply blocks its
+/// connection for at most about a second, even on a slow network.
 pub const FETCH_RECORDS_MAX: u64 = 100_000;
 
 /// The maximum time that a FETCH may wait for its first record, in milliseconds. It is long enough that idle clients

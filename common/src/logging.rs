@@ -1,13 +1,14 @@
 //! Logging to stderr, one line per event, in the same format for every process of AKLight.
 //!
-//! A line holds the time (RFC 3339, UTC), the level, the module, the text and then `key=value` pairs. With
-//! `--log-format json` it is one JSON object with the same parts. A level such as `debug` applies only to AKLight's own
-//! modules. Libraries log only warnings and errors, because the consensus library (openraft) writes too many lines at
-//! `info`. openraft itself logs only errors. To choose levels for single modules, use directives:
-//! `--log-level info,openraft=debug`.
+//! A line holds the time (RFC 3339, UTC), the level, the module, the text and then `key=value` pairs.
+//! With `--log-format json` it is one JSON object with the same parts. A level such as `debug` applies
+//! only to AKLight's own modules. Libraries are limited to warnings and errors. The consensus library
+//! (openraft) is limited to errors, because it writes too many lines at the other levels. To choose
+//! levels for single modules, use directives: `--log-level info,openraft=debug`.
 //!
-//! The level is taken from `--log-level` (or its variable, or the configuration file), else from `RUST_LOG`. Otherwise
-//! it is `info` for services and `warn` for commands that print a result.
+//! The level is taken from `--log-level`, which can also be set in the environment or in the
+//! configuration file. If that option is not set, `RUST_LOG` is used. The default is `info` for services
+//! and `warn` for commands that print a result.
 //!
 //! Invariant: [`LogArgs::init`] starts no thread, because the producer forks after it. Log files and their rotation are
 //! left out, because service managers and container engines handle them better.
@@ -66,15 +67,16 @@ impl LogArgs {
 
     fn init_from(&self, default: &str) {
         let wanted = self.log_level.clone().or_else(settings::rust_log);
-        // The option was checked when it was parsed, but RUST_LOG may hold directives that only other programs
-        // understand.
+        // The value of `--log-level` was already checked, but `RUST_LOG` may hold directives that only other
+        // programs understand. If the directives cannot be parsed, the level `info` is used.
         let filter: Targets = directives(wanted.as_deref().unwrap_or(default))
             .parse()
             .unwrap_or_else(|_| Targets::new().with_default(LevelFilter::INFO));
         let lines = tracing_subscriber::fmt()
             .with_max_level(LevelFilter::TRACE)
             .with_writer(|| Lines)
-            // If stderr is closed, an attempt to report that on stderr would end the process.
+            // Failures to write a log line are not reported. The report would go to stderr too, and would end the
+            // process if stderr is closed.
             .log_internal_errors(false)
             .with_timer(Utc(SystemClock::new()));
         // An error means that logging is already set up. The first setup stays.
@@ -108,8 +110,9 @@ impl Write for Lines {
     }
 }
 
-/// Returns an event with every line break but the last one escaped. The escape character (ESC) is kept, because
-/// `tracing_subscriber` uses it for colours. An ESC in the logged text was already replaced by `tracing_subscriber`.
+/// Escapes the line breaks inside an event, but keeps the final newline. The ESC character is kept too,
+/// because `tracing_subscriber` uses it for colours. This is safe because `tracing_subscriber` has
+/// already replaced any ESC in the logged text.
 fn one_line(event: &str) -> Cow<'_, str> {
     let (line, end) = event.strip_suffix('\n').map_or((event, ""), |line| (line, "\n"));
     let is_broken = |c: char| steers(c) && c != '\u{1b}';

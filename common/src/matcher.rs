@@ -1,8 +1,8 @@
 //! Patterns that are prepared for matching many topic names, given as bytes.
 //!
-//! Most patterns match everything, one name, or everything below a name, or contain a single `+`. For these it is
-//! enough to compare the beginning and the end of a name, without splitting it into levels. All other patterns are
-//! matched by the pattern itself.
+//! Most patterns match everything, one name, or everything below a name, or contain a single `+`. For
+//! these it is enough to compare the beginning and the end of a name, without splitting it into levels.
+//! All other patterns use the general matching code of `Pattern`.
 
 use crate::Pattern;
 

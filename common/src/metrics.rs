@@ -66,7 +66,7 @@ pub struct About {
     pub family: Option<(&'static str, &'static str)>,
 }
 
-/// The values that most metrics have in common.
+/// The default fields of a metric's description. Most metrics override only some of them.
 const PLAIN: About = About {
     name: "",
     unit: "percent",
@@ -246,7 +246,8 @@ impl Metric {
     }
 }
 
-/// Returns the fields that charts show as lines: `value`, and both directions of the metrics that have two.
+/// Returns the fields that charts show as lines: `value`, and the fields for the two directions of a
+/// metric, such as bytes received and bytes sent.
 pub fn charted_fields() -> impl Iterator<Item = &'static str> {
     let directions = Metric::OF_CONTAINERS.into_iter().flat_map(|metric| metric.about().directions);
     std::iter::once(VALUE).chain(directions.copied())

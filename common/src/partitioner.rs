@@ -18,8 +18,9 @@ pub fn djb2(key: &[u8]) -> u32 {
     key.iter().fold(5381_u32, |h, byte| h.wrapping_mul(33).wrapping_add(u32::from(*byte)))
 }
 
-/// The maximum number of keys whose partitions are remembered in a table. A machine has at most thousands of sources.
-/// The limit prevents a client that always sends new keys from filling the memory. When the table is full, new keys are
+/// The maximum number of keys in the cache that maps keys to partitions. This is ample, because a key
+/// names a source of records, and a machine has at most thousands of sources. The limit prevents a
+/// client that always sends new keys from filling the memory. When the cache is full, new keys are
 /// hashed each time.
 const KEYS_MAX: usize = 65_536;
 
@@ -53,8 +54,9 @@ impl Partitioner {
         self.route_key(key)
     }
 
-    /// Returns the partition for a record of PRODUCE_ONCE. It depends on the key or, without a key, on the sequence, so
-    /// that a repeated record goes to the same partition as the first one.
+    /// Returns the partition for a record of PRODUCE_ONCE. The key determines the partition. If there is no
+    /// key, the sequence number determines it, so that a repeated record goes to the same partition as the
+    /// original.
     pub fn route_once(&self, sequence: u64, key: &[u8]) -> PartitionId {
         if key.is_empty() {
             let turn = sequence % u64::from(self.partitions);

@@ -122,7 +122,7 @@ impl std::str::FromStr for Pattern {
     }
 }
 
-/// Checks bytes from outside and returns them as the text of a pattern, without copying them.
+/// Checks that untrusted bytes are a valid pattern, and returns them as text without copying them.
 ///
 /// # Errors
 /// The reason why the bytes are not a valid pattern.

@@ -1,16 +1,19 @@
-//! Reserves ports on loopback for servers that are started later, or more than once: by tests and `aklight chaos`.
+//! Reserves loopback ports for servers that are started later or restarted. Tests and `aklight chaos`
+//! use this module.
 //!
-//! A port that was free a moment ago may be given to another socket before the server opens it, or while the server
-//! restarts. A reserved port is held by a socket that is bound but does not listen. Linux then gives the port to no
-//! socket that asks for any port, and refuses connections to it. A server that sets `SO_REUSEADDR` can still listen on
-//! it (see `socket(7)`). The broker sets this option, and so do the listeners of `std` and tokio.
+//! A port that was free a moment ago may be given to another socket before the server opens it, or while
+//! the server restarts. A reserved port is held by a socket that is bound but does not listen. Linux
+//! then refuses connections to the port, and does not assign it to sockets that ask for an arbitrary
+//! free port. A server that sets `SO_REUSEADDR` can still listen on it (see `socket(7)`). The broker
+//! sets this option, and so do the listeners of `std` and tokio.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-/// How often [`reserve_with`] tries. An attempt fails only if one of a few ports is in use, so one or two are usual.
+/// The maximum number of attempts of [`reserve_with`]. One or two attempts are usually enough, because
+/// an attempt fails only if one of the few wanted ports is in use.
 const ATTEMPTS_MAX: usize = 100;
 
 /// Reserves a port of 127.0.0.1 until this process ends, and returns its address. For port 0 the system chooses one.
@@ -20,14 +23,16 @@ const ATTEMPTS_MAX: usize = 100;
 pub fn reserve(port: u16) -> io::Result<SocketAddr> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
-    // If the option were set before the socket is bound, two callers could reserve the same port.
+    // `SO_REUSEADDR` is set only after the socket is bound. Otherwise two callers could reserve the same
+    // port.
     socket.set_reuse_address(true)?;
     let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
     std::mem::forget(socket);
     Ok(address)
 }
 
-/// Reserves a port that the system chooses, and the ports at the given distances above it. Returns the first port.
+/// Reserves a port that the system chooses. For each number in `above`, also reserves the chosen port
+/// plus that number. Returns the chosen port.
 ///
 /// # Errors
 /// When no such ports were found in many attempts.

@@ -1,8 +1,8 @@
 //! Makes files and folders accessible to their owner only.
 //!
-//! The files of AKLight show which programs run on a machine and how people can be reached. [`keep`] makes everything
-//! that this process creates from now on accessible to its user alone: files get mode 0600, folders 0700. [`close`]
-//! does the same with existing files that an earlier version left open to others.
+//! The files of AKLight are private because they show which programs run on a machine and how people can
+//! be reached. [`keep`] sets the umask, so that new files get mode 0600 and new folders get mode 0700.
+//! [`close`] restricts existing files that an earlier version left accessible to other users.
 //!
 //! The permissions of a folder itself are changed only if it holds nothing but AKLight's files, because other programs
 //! may need the folder, as with `--offsets-dir /var/lib`. Files and folders of other users are left alone, because this
@@ -24,14 +24,15 @@ const OTHERS: u32 = 0o077;
 /// The sticky bit. In a folder such as `/tmp`, everybody may create files but nobody may remove those of other users.
 const STICKY: u32 = 0o1000;
 
-/// Makes everything that this process, or a process that it starts, creates from now on unreadable for other users.
+/// Sets the umask so that other users cannot read files and folders created after this call. Child
+/// processes inherit the umask.
 pub fn keep() {
     umask(Mode::from_bits_truncate(OTHERS));
 }
 
-/// Removes the permissions of other users from the entries of `folder` whose names satisfy `is_ours`, and from the
-/// folder itself if it has no other entries. An error is only logged, because it should not prevent the program from
-/// starting.
+/// Makes the entries of `folder` inaccessible to other users if `is_ours` accepts their names. If it
+/// accepts all entries, the folder itself is made inaccessible too. An error is only logged, because it
+/// should not prevent the program from starting.
 pub fn close(folder: &Path, is_ours: impl Fn(&str) -> bool) {
     match close_ours(folder, is_ours) {
         Ok(()) => {}

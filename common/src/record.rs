@@ -43,11 +43,12 @@ const SPELLS_PRODUCER: u8 = 4;
 const BEGINS_PART: u8 = 8;
 const HAS_EXTRAS: u8 = 16;
 
-/// The minimum size, in bytes, of each part of a batch's body except the last part. Scanning a part of this size costs
-/// little more than one read from the disk. Each part repeats the topic names and producer ids that it uses. This makes
-/// a body at most a tenth longer, unless the names are very long. In the worst case, the records cycle through sixty
-/// names of the maximum length, which fill a part. Every part then repeats all names in full, and referring to names by
-/// number saves nothing.
+/// The minimum size, in bytes, of each part of a batch's body except the last part. Scanning a part of
+/// this size costs little more than one read from the disk. Each part repeats the topic names and
+/// producer ids that it uses. This makes a body at most a tenth longer, unless the names are very long.
+/// In the worst case, the records cycle through sixty names of the maximum length. These names alone
+/// fill a part, so every record contains its name in full, and no space is saved by referring to names
+/// by number.
 pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
@@ -106,8 +107,9 @@ pub struct BodyBuilder {
     last_time_us: u64,
 }
 
-/// The maximum number of topic names that get an ordinal in one part of a batch's body. The same limit applies to
-/// producer ids. Later records refer to a name by its ordinal. Any further name is written in full each time.
+/// The maximum number of topic names that get an ordinal in one part of a batch's body. An ordinal is a
+/// number that later records use instead of the name. Names beyond this limit are written in full each
+/// time. The same limit applies to producer ids.
 const NAMES_MAX: usize = 64;
 
 impl BodyBuilder {
@@ -117,8 +119,8 @@ impl BodyBuilder {
         Self::default()
     }
 
-    /// Adds a record. Its time must not be earlier than that of the previous record. Otherwise it is stored with the
-    /// time of the previous record.
+    /// Adds a record. Times in a body never decrease, so a record with an earlier time than the previous
+    /// record is stored with the time of the previous record.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
         let Record { time_us, topic, key, payload, once, extras } = *record;
@@ -203,8 +205,8 @@ impl BodyBuilder {
     /// The finished body.
     #[must_use]
     pub fn finish(mut self) -> Body {
-        // Bodies may be kept for long, and their memory use is counted by their length. So a large unused capacity is
-        // released.
+        // A large unused capacity is released, because a body may be kept for a long time, and only its length
+        // is counted as used memory.
         if self.bytes.capacity() / 4 > self.bytes.len() / 3 {
             self.bytes.shrink_to_fit();
         }
@@ -263,8 +265,8 @@ impl<'a> Records<'a> {
         Self { stored: StoredRecords::new(bytes, first_time_us) }
     }
 
-    /// Returns the next record, or `Some(Ok(None))` if its topic is not wanted. The name of such a topic is not
-    /// checked, which saves most of the work for a batch with many topics.
+    /// Returns the next record, or `Some(Ok(None))` if `wanted` rejects its topic. The names of rejected
+    /// topics are not checked for valid UTF-8. This saves most of the work for a batch with many topics.
     pub fn next_wanted(
         &mut self,
         wanted: impl Fn(&[u8]) -> bool,

@@ -10,13 +10,13 @@
 //! brokers = ["broker1:7000", "broker2:7000"]
 //! ```
 //!
-//! The file is found and read before clap runs. Each value becomes the default of its argument, so clap itself applies
-//! the precedence and shows the value in `--help`. Before that, every value in the file is checked against its own
-//! argument only, so that all mistakes in the file are reported at once, each with its line.
+//! The file is found and read before clap runs. Each value becomes the default of its argument, so clap
+//! itself applies the precedence and shows the value in `--help`. Before that, each value in the file is
+//! checked separately, so that all mistakes in the file are reported at once, each with its line number.
 //!
-//! This is also the only place in the library that reads the environment. Not supported: sections (a file belongs to
-//! one command), clap's rules about arguments that require each other (clap applies them to flags and variables only),
-//! and changing settings while a process runs.
+//! This is also the only place in the library that reads the environment. A file cannot have sections,
+//! because it belongs to one command. If arguments require each other, clap checks this for flags and
+//! variables, but not for values from the file. Settings cannot be changed while a process runs.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -37,16 +37,18 @@ pub const EXIT_DONE: u8 = 0;
 pub const EXIT_FAILED: u8 = 1;
 /// The exit code of a command that was called wrongly.
 pub const EXIT_USAGE: u8 = 2;
-/// The exit code of a command that was stopped with Ctrl-C: 128 plus the number of SIGINT, as in shells. After SIGTERM,
-/// which service managers send to stop a process, the exit code is [`EXIT_DONE`].
+/// The exit code of a command that was stopped with Ctrl-C. As in shells, it is 128 plus the number of
+/// SIGINT. A command that is stopped with SIGTERM exits with [`EXIT_DONE`] instead, because service
+/// managers use that signal for a normal stop.
 pub const EXIT_INTERRUPTED: u8 = 130;
 
 /// The flag that names the settings file, and the environment variable of this flag.
 const CONFIG_FLAG: &str = "config";
 const CONFIG_ENV: &str = "AKLIGHT_CONFIG";
 
-/// Warnings about secrets that were given on the command line, where every user of the machine can read them. They are
-/// kept for the log, which is set up after the settings are read.
+/// Warnings about secrets that were given on the command line, where every user of the machine can read
+/// them. The warnings are kept here until they can be logged, because logging is set up only after the
+/// settings are read.
 static SEEN_BY_ALL: OnceLock<Vec<String>> = OnceLock::new();
 
 /// Returns the warnings about secrets on the command line.
@@ -60,8 +62,9 @@ pub fn parse<T: Parser>() -> T {
     parse_from(env::args_os()).unwrap_or_else(|error: clap::Error| error.exit())
 }
 
-/// Reads settings from the given arguments (the first is the program's name), from the environment, and from the
-/// settings file that the arguments or the environment name.
+/// Reads settings from three sources: the given arguments, the environment, and the settings file. The
+/// first argument is the program's name. The path of the file comes from the arguments or the
+/// environment.
 ///
 /// # Errors
 /// The mistakes, in the form in which clap shows them.
@@ -85,8 +88,9 @@ pub fn parse_from<T: Parser>(
     T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// Returns a warning for each secret on the command line. A secret is a setting that can also be read from a file:
-/// `--webhook-url` and `--webhook-url-file`.
+/// Returns a warning for each secret on the command line. A flag is treated as a secret if it has a
+/// counterpart that ends in `-file`. For example, `--webhook-url` has the counterpart
+/// `--webhook-url-file`.
 fn secrets_on_command_line(command: &Command, matches: &ArgMatches) -> Vec<String> {
     let longs: Vec<&str> = command.get_arguments().filter_map(Arg::get_long).collect();
     let typed = command.get_arguments().filter_map(|arg| {
@@ -109,8 +113,8 @@ fn secrets_on_command_line(command: &Command, matches: &ArgMatches) -> Vec<Strin
     said
 }
 
-/// Adds `--config` to the command and all its subcommands. Needed only to render help, completions or manual pages,
-/// because [`parse`] adds it by itself.
+/// Adds `--config` to the command and all its subcommands. [`parse`] does this by itself, so call this
+/// function only to render help, completions or manual pages.
 #[must_use]
 pub fn with_config_flag(command: Command) -> Command {
     command.arg(
@@ -136,7 +140,8 @@ pub(crate) fn rust_log() -> Option<String> {
     env::var("RUST_LOG").ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the settings file that the arguments name, or else the one that the environment names.
+/// Returns the path of the settings file. A path in the arguments takes precedence over a path in the
+/// environment.
 fn config_file(args: &[OsString]) -> Option<PathBuf> {
     let mut given = None;
     let mut args = args.iter().skip(1);
@@ -174,7 +179,7 @@ fn chosen_path(command: &Command, args: &[OsString]) -> Vec<String> {
     path
 }
 
-/// The value of each argument that the file sets, by the argument's long name.
+/// The values from the settings file, keyed by the long name of their argument.
 type Values = BTreeMap<String, Vec<String>>;
 
 /// Reads the settings file for the command that the user chose. `path` holds the names of the chosen subcommands, the
@@ -278,8 +283,8 @@ pub fn state_dir() -> PathBuf {
 
 /// Returns the known name that is most similar to a mistyped one.
 ///
-/// At most a third of the letters may be wrong, or two letters of a short name. Suggesting a less similar name would
-/// mislead people.
+/// The names may differ in at most a third of the letters, but two differences are always allowed.
+/// Suggesting a less similar name would mislead people.
 #[must_use]
 pub fn nearest<'a>(wanted: &str, known: &[&'a str]) -> Option<&'a str> {
     let far = (wanted.chars().count() / 3).max(2);
@@ -342,7 +347,7 @@ fn as_arg_takes(arg: &Arg, list: Vec<String>) -> Vec<String> {
     if repeated { list } else { vec![list.join(",")] }
 }
 
-/// Checks values against one argument alone: no other argument is required or set.
+/// Checks whether the values in `list` are valid for `arg`, without considering any other argument.
 fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
     if !arg.get_action().takes_values() {
         return match list {
@@ -378,7 +383,8 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
     Err(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
-/// Makes each value the default of the argument with this name, in `command` and in the subcommands that `path` names.
+/// Sets each value in `values` as the default of the argument that it belongs to. This is done for
+/// `command` and for the subcommands in `path`.
 fn with_defaults(mut command: Command, path: &[String], values: &Values) -> Command {
     let set: Vec<(String, Vec<String>)> = settable(&command)
         .filter_map(|arg| {
@@ -388,8 +394,8 @@ fn with_defaults(mut command: Command, path: &[String], values: &Values) -> Comm
         .collect();
     for (id, list) in set {
         command = command.mut_arg(id, |arg| {
-            // If `--help` hides the value of the environment variable, the value is a secret, so the value from the
-            // file is hidden too.
+            // An argument is a secret if `--help` hides the value of its environment variable. In that case,
+            // `--help` must hide the value from the file too.
             let secret = arg.is_hide_env_values_set();
             let hidden = secret || arg.is_hide_default_value_set();
             arg.required(false).hide_default_value(hidden).default_values(list)

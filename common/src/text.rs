@@ -1,10 +1,10 @@
-//! Makes texts from outside safe to show in a line, a terminal or a column.
+//! Makes untrusted text safe to show in a line, a terminal or a column.
 //!
-//! Topics, units, labels and names are chosen by the clients that send records. [`steers`] finds the characters that
-//! have an effect instead of being visible: they move a cursor, begin a line, or change the direction of the text after
-//! them. [`one_line`] replaces these characters, so that no text from a client can begin a line that looks like one of
-//! AKLight's own. [`shorten`] removes the middle of a long text, because names that belong together often differ only
-//! at the end.
+//! Topics, units, labels and names are chosen by the clients that send records. [`steers`] finds the
+//! characters that have an effect instead of being visible: they move a cursor, begin a line, or change
+//! the direction of the text after them. [`one_line`] replaces these characters, so that a client cannot
+//! forge a line of AKLight's output. [`shorten`] removes the middle of a long text, because names that
+//! belong together often differ only at the end.
 
 use std::borrow::Cow;
 
@@ -17,7 +17,8 @@ pub fn steers(c: char) -> bool {
     c.is_control() || matches!(c, '\u{61c}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Returns the text with a replacement character for each character that [`steers`].
+/// Returns the text with its control characters replaced. [`steers`] decides which characters are
+/// replaced.
 #[must_use]
 pub fn one_line(text: &str) -> Cow<'_, str> {
     if !text.contains(steers) {
@@ -40,7 +41,8 @@ pub fn shorten(text: &str, room: usize, width: impl Fn(char) -> usize) -> Cow<'_
     Cow::Owned(format!("{}…{}", &text[..head], &text[text.len() - tail..]))
 }
 
-/// Returns the length in bytes of the first characters that fit into `room` together.
+/// Returns the length, in bytes, of the longest run of leading characters whose total width is at most
+/// `room`.
 fn fitting(
     chars: impl Iterator<Item = char>,
     mut room: usize,

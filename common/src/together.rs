@@ -1,8 +1,9 @@
 //! Tests many bytes at a time, for example whether a text holds a character that must be escaped.
 //!
-//! The loops have no branches and work on bytes only, so the compiler can test sixteen bytes in one step. The last
-//! bytes are tested together with some bytes before them, which are then tested twice. Testing the last ones one by one
-//! would take as long as testing all the others.
+//! The loops have no branches and work on bytes only, so the compiler can test sixteen bytes in one
+//! step. If the length is not a multiple of sixteen, the last block overlaps the block before it, and
+//! some bytes are tested twice. This is faster than testing the leftover bytes one by one, which would
+//! take as long as testing all the full blocks.
 
 /// The number of bytes that are tested together. Every supported processor can compare 16 bytes with one SIMD
 /// instruction.
@@ -22,7 +23,7 @@ pub(crate) fn has_none(bytes: &[u8], is_one: impl Fn(u8) -> bool + Copy) -> bool
     }
 }
 
-/// Whether `is_one` is false for every two adjacent bytes.
+/// Whether `is_one` is false for every pair of adjacent bytes.
 #[inline]
 pub(crate) fn has_no_pair(bytes: &[u8], is_one: impl Fn(u8, u8) -> bool + Copy) -> bool {
     let any = |firsts: &[u8], seconds: &[u8]| {

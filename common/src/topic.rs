@@ -87,7 +87,7 @@ impl std::str::FromStr for Topic {
     }
 }
 
-/// Checks bytes that came from outside and returns them as the text of a topic, without copying.
+/// Checks that untrusted bytes are a valid topic, and returns them as text without copying them.
 ///
 /// # Errors
 /// The reason why the bytes are not a valid topic.
@@ -116,8 +116,8 @@ const fn is_forbidden(byte: u8) -> bool {
     byte < 0x20 || matches!(byte, 0x7f | b'+' | b'#' | b'|')
 }
 
-/// Whether the name is a topic in plain ASCII. Nearly every topic is plain ASCII, and this test checks many bytes at a
-/// time. A name that fails the test may still be a topic.
+/// Whether the name is a valid topic in plain ASCII. This is a fast path: it checks many bytes at a
+/// time, and nearly every topic passes it. A name that fails this test may still be a valid topic.
 fn is_plain(name: &[u8]) -> bool {
     let (Some(first), Some(last)) = (name.first(), name.last()) else { return false };
     let is_short = name.len() < 2 * TOPIC_LEVELS_MAX
@@ -129,7 +129,8 @@ fn is_plain(name: &[u8]) -> bool {
         && together::has_no_pair(name, |before, byte| (before == b'/') & (byte == b'/'))
 }
 
-/// Whether a byte is forbidden in topics, or allowed but rare: `}`, `~` and all bytes that are not ASCII.
+/// Whether a byte is either forbidden or rare in topics. The rare bytes are allowed: they are `}`, `~`
+/// and all bytes that are not ASCII.
 const fn is_rare(byte: u8) -> bool {
     // The bit in which `+` and `#` differ.
     const DIFFERENCE: u8 = b'+' ^ b'#';
@@ -169,8 +170,8 @@ pub(crate) fn has_c1(name: &[u8]) -> bool {
     name.windows(2).any(|pair| pair[0] == 0xc2 && (0x80..=0x9f).contains(&pair[1]))
 }
 
-/// Returns the name that a level stands for. `%` and two hexadecimal digits stand for a byte that a topic cannot hold,
-/// as in `%2Fdata`.
+/// Decodes the percent escapes in one level of a topic, as in `%2Fdata`. An escape is `%` and two
+/// hexadecimal digits, and stands for a byte that a topic cannot hold.
 #[must_use]
 pub fn unescape(level: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(level.len());

@@ -16,9 +16,10 @@
 //!           └─ memory
 //! ```
 //!
-//! Invariants: no node is empty except the root, because removing a topic or pattern removes empty nodes. No path is
-//! deeper than [`TOPIC_LEVELS_MAX`], which bounds every recursion here. The rule of MQTT 3.1.1 section 4.7.2 holds: a
-//! topic that begins with `$` is matched by no pattern that begins with a wildcard.
+//! Invariants: no node is empty except the root, because removing a topic or pattern removes empty
+//! nodes. No path is deeper than [`TOPIC_LEVELS_MAX`], which bounds every recursion here. The rule of
+//! MQTT 3.1.1 section 4.7.2 holds: a pattern that begins with a wildcard never matches a topic that
+//! begins with `$`.
 //!
 //! The trees have no locks. A caller that shares a tree between threads needs its own lock. The caller can release the
 //! lock in the middle of a long walk, because [`TopicTree::matching_some`] continues where the walk stopped.
@@ -114,9 +115,9 @@ impl<T> TopicTree<T> {
         self.matching_some(pattern, None, usize::MAX, visit);
     }
 
-    /// Does the work of `matching` in several calls. Each call visits at most `nodes_max` nodes of the tree and returns
-    /// where the next call must continue. The tree may change between two calls. A topic that is in the tree all the
-    /// time is passed to `visit` exactly once.
+    /// Does the work of `matching` in several calls. Each call visits at most `nodes_max` nodes of the tree
+    /// and returns where the next call must continue. The tree may change between two calls. A matching
+    /// topic is passed to `visit` exactly once if it stays in the tree during all calls.
     pub fn matching_some<'a>(
         &'a self,
         pattern: &Pattern,
@@ -361,13 +362,14 @@ impl<T> PatternTree<T> {
         let mut node = &self.root;
         let mut rest = Some(topic);
         if topic.starts_with('$') {
-            // A pattern that begins with a wildcard does not match this topic, so the search begins at a named child of
-            // the root.
+            // The topic begins with `$`, so patterns that begin with a wildcard do not match it. The search
+            // therefore skips the wildcards at the root.
             let (level, below) = first_level(topic);
             let Some(child) = self.root.children.get(level) else { return };
             (node, rest) = (child, below);
         }
-        // The result only says whether `visit` stopped the search, and the caller knows that.
+        // The result is ignored. It only says whether `visit` stopped the search, which the caller already
+        // knows.
         let _ = node.matches(rest, met, visit);
     }
 }

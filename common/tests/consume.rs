@@ -258,7 +258,8 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
     subscription.ack(&first.topic, first.offset, first.partition);
     connected(&mut subscription).await;
     broker.append("a", "2", 0);
-    // Record "1" is not acknowledged, so the broker sends it again. But the caller already has it.
+    // The broker sends record "1" again, because it is not acknowledged. The subscription drops it,
+    // because the caller already has it.
     assert_eq!(payloads(&mut subscription, 1).await, ["2"]);
     assert_eq!(subscription.acknowledged().get(&PartitionId(0)), Some(&Offset(0)));
     let inner = broker.lock();
@@ -459,7 +460,8 @@ async fn a_slow_caller_holds_the_broker_back_and_still_acknowledges() {
     }
     let first = message(&mut subscription).await;
     assert_eq!(first.offset, Offset(0));
-    // The queue is full and the caller does not read it. The acknowledgement arrives anyway.
+    // The queue of events is full and the caller does not read it. The acknowledgement must still
+    // reach the broker.
     subscription.ack(&first.topic, first.offset, first.partition);
     eventually_async("the ack arrives", || {
         broker.lock().positions["consumer1"].get(&0) == Some(&1)

@@ -106,9 +106,9 @@ fn after_a_drop_the_same_sequences_come_again_in_order() {
     let events = send_all(&broker, &mut link, 10);
     let again: Vec<u64> =
         broker.lock().seen.iter().filter(|(conn, _)| *conn == 2).map(|(_, s)| *s).collect();
-    // The third record was stored without an answer, so it is the first one that is sent again. But
-    // if the connection was reset, earlier answers may be lost too, because a reset discards unread
-    // data.
+    // The third record was stored but not answered, so the link normally resends from that record
+    // on. It may start earlier if the connection was reset, because a reset discards answers that
+    // were not read yet.
     let first = again.first().copied().expect("something came again");
     assert!(first <= 3, "{again:?}");
     assert_eq!(again, (first..=10).collect::<Vec<_>>());
@@ -300,9 +300,10 @@ fn logged(act: impl FnOnce()) -> Vec<String> {
         .with_max_level(tracing::Level::INFO)
         .with_writer(move || writer.clone())
         .finish();
-    // If there is only one subscriber, the first thread that reaches a log statement decides for
-    // all threads whether the statement is logged. That thread may run another test, and have no
-    // subscriber. If there are two subscribers, both are asked, whichever thread comes first.
+    // A second `tracing` subscriber is created, so that other tests cannot disable log statements.
+    // With only one subscriber, the first thread that reaches a log statement decides for all
+    // threads whether it is enabled. That thread may run another test and have no subscriber. With
+    // two subscribers, `tracing` asks both, whichever thread comes first.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     tracing::subscriber::with_default(subscriber, act);
     let text = String::from_utf8(written.0.lock().expect("one thread").clone()).expect("text");
@@ -360,8 +361,8 @@ fn no_more_than_the_window_is_unanswered() {
     assert_eq!(link.send_with(7, "a", b"", b"x"), Ok(()), "record 7 is in flight already");
     assert_eq!(link.unanswered() as u64, SEQUENCE_WINDOW);
     assert_eq!(link.next_sequence(), SEQUENCE_WINDOW + 1);
-    // Long records reach the limit on the total size of unanswered records before they reach the
-    // limit on their number.
+    // Unanswered records are limited both in total size and in number. With long records, the size
+    // limit is reached first.
     let mut link = self::link(&["127.0.0.1:1".to_owned()]);
     let sent = (0..200).take_while(|_| link.send("a", b"", &vec![b'x'; 1 << 19]).is_ok()).count();
     assert!((100..=128).contains(&sent), "{sent}");

@@ -1,5 +1,6 @@
-//! Tests the rules of the protocol with random values. What is encoded decodes to itself, every
-//! line that decodes has one canonical form, and no input makes a decoder fail.
+//! Tests three rules of the protocol with random values. Decoding an encoded value returns the
+//! original value. Every line that can be decoded has one canonical form. No input makes a decoder
+//! panic.
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::record::{
@@ -66,13 +67,14 @@ fn field() -> impl Strategy<Value = Vec<u8>> {
     vec(prop_oneof![any::<u8>(), prop::sample::select(b"\\\n\r|pnr".to_vec())], 0..40)
 }
 
-/// A field that has no escapes. So it must not contain the bytes that end a field.
+/// A random field that is sent without escaping, and therefore contains no pipe, newline or
+/// carriage return.
 fn token() -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>().prop_filter("no end", |b| !b"|\n\r".contains(b)), 0..20)
 }
 
-/// Headers whose names and values contain bytes that need an escape, and whether key and payload
-/// are null.
+/// Random headers, and random flags that say whether the key or the payload is null. The names and
+/// values of the headers contain bytes that must be escaped.
 fn extras() -> impl Strategy<Value = ExtrasBuf> {
     (vec(("[a-zé&=|% +]{1,9}", field()), 0..4), any::<[bool; 2]>()).prop_map(|(headers, nulls)| {
         let mut extras = ExtrasBuf::default();

@@ -82,8 +82,8 @@ pub struct RetryArgs {
     pub channels: ChannelArgs,
 }
 
-/// The maximum time for which an alert waits for other alerts that can be sent in the same message. After a longer
-/// wait, people would be told too late.
+/// The maximum time for which an alert waits to be grouped with other alerts into one message. With a
+/// longer wait, people would be notified too late.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(300);
 
 fn group_wait(text: &str) -> Result<Duration, String> {
@@ -101,8 +101,8 @@ fn maybe_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
 }
 
 impl ConsumerArgs {
-    /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the chosen
-    /// topics, and not also to the topics that its rules match.
+    /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the
+    /// chosen topics, and does not add the topics of its rules.
     #[must_use]
     pub fn names_patterns(&self) -> bool {
         !self.patterns.iter().map(Pattern::as_str).eq(PATTERNS.split(','))

@@ -1,9 +1,10 @@
-//! Finds the machines that people marked as forgotten, from the newest record of each topic.
+//! Finds the machines that users have removed from monitoring ("forgotten"). It uses the newest record
+//! of each topic.
 //!
-//! A record `info/docker/{producer}` with the value 0 says that a machine is gone for good. The record applies until
-//! the machine sends another sample. Normally this record and the sample have the same key and are therefore in the
-//! same partition. Their order in the log then shows which is newer, whatever the clocks say. If they are in different
-//! partitions, they are compared by `ts`.
+//! A record `info/docker/{producer}` with the value 0 says that a user has removed the machine. The
+//! record applies until the machine sends another sample. Normally this record and the sample have the
+//! same key and are therefore in the same partition. Their order in the log then shows which is newer,
+//! whatever the clocks say. If they are in different partitions, they are compared by `ts`.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,12 @@
-//! Ensures that only one of the consumers of the same name works at a time, on whatever machines they run.
+//! Ensures that only one consumer with a given id is active at a time, even if the consumers run on
+//! different machines.
 //!
-//! Two consumers of one id would judge the same records and send every alert twice. So they take turns, and the log
-//! decides whose turn it is. A turn is a record under `consumers/{id}`. It is stored with PRODUCE_ONCE under the
-//! sequence number after that of the previous turn, and contains this sequence number. If several consumers try to
-//! follow the same turn, the broker stores the first record and answers the others with its offset. The others read the
-//! record at that offset to see whose turn it is. The newest record of the topic is therefore always the turn that
-//! counts.
+//! Two consumers with the same id would judge the same records and send every alert twice. So they take
+//! turns, and the log decides whose turn it is. A *turn* is a lease record under `consumers/{id}`. Each
+//! turn is stored with PRODUCE_ONCE. Its sequence number is that of the previous turn plus one, and is
+//! also written into the record. If several consumers try to store the same next turn, the broker stores
+//! only the first record and returns its offset to all of them. Each consumer reads the record at that
+//! offset to see whose turn it is. The newest record of the topic is therefore always the valid turn.
 //!
 //! ```text
 //! no turn, or ended ─▶ take the turn ─▶ working: a new turn every RENEW_EVERY
@@ -13,11 +14,12 @@
 //! working, and the next turn is another's ─▶ lost
 //! ```
 //!
-//! Invariant: a working consumer judges nothing if it *sent* its newest turn longer than [`VALID_FOR`] ago, and another
-//! consumer waits for [`TAKEN_OVER_AFTER`] after it *saw* that turn. So the first consumer stops before the second one
-//! begins, because `VALID_FOR < TAKEN_OVER_AFTER` and the clocks go on while a process is stopped. The consumer checks
-//! the clock before it judges a record. A process that is stopped between that check and the write of its file, a few
-//! microseconds later, is not covered.
+//! Invariant: the active consumer stops judging records [`VALID_FOR`] after it *sent* its newest turn.
+//! Another consumer takes over only [`TAKEN_OVER_AFTER`] after it *saw* that turn. So the first consumer
+//! stops before the second one begins, because `VALID_FOR < TAKEN_OVER_AFTER` and the clocks go on while
+//! a process is stopped. The consumer checks the clock before it judges a record. The guarantee does not
+//! hold if the process is suspended in the few microseconds between that check and the write of its
+//! state file.
 //!
 //! Invariant: sequence numbers only grow, and the sequence number of a turn is at most one higher than the offset of
 //! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
@@ -87,7 +89,8 @@ struct Turn {
     /// The sequence number with which the record was stored.
     sequence: u64,
     instance: String,
-    /// A number that distinguishes this record from the other lease records of the same consumer.
+    /// A number that identifies the attempt that stored this record. It distinguishes the lease records of
+    /// one consumer from each other.
     attempt: u64,
     ended: bool,
 }
@@ -116,10 +119,10 @@ pub struct Lease {
     seen: Option<(Turn, u64)>,
     /// When this consumer last sent a record to become or remain active, by the monotonic clock.
     sent_ms: Option<u64>,
-    /// The producer that stored the newest record of this consumer and knows the next sequence number. It is kept, so
-    /// that all records use one connection.
+    /// The producer that stored this consumer's newest lease record. It already has the next sequence
+    /// number. It is reused, so that all lease records are sent over one connection.
     producer: Option<Producer>,
-    /// What this consumer reports about itself in each record that keeps it active.
+    /// The information about this consumer that is included in each of its lease records.
     watching: watch::Receiver<Watching>,
 }
 
@@ -156,7 +159,8 @@ impl Lease {
         })
     }
 
-    /// Returns until when this consumer may judge samples, by the monotonic clock.
+    /// Returns the time at which this consumer's lease expires, by the monotonic clock. After that time, the
+    /// consumer must not judge samples.
     fn valid_until_ms(&self) -> u64 {
         let valid_ms = u64::try_from(VALID_FOR.as_millis()).unwrap_or(0);
         self.sent_ms.map_or(0, |sent_ms| sent_ms + valid_ms)
@@ -218,8 +222,8 @@ impl Lease {
             self.seen = Some((stored, self.clock.monotonic_ms()));
             return Ok(Step::Others);
         }
-        // The broker answered with an older record of this consumer. This does not show whether another consumer has
-        // become active since.
+        // The broker answered with an older lease record of this consumer. The attempt fails, because another
+        // consumer may have become active since that record was stored.
         if stored.attempt != attempt {
             return Err(LeaseError::Behind);
         }
@@ -243,8 +247,8 @@ impl Lease {
         Ok(own.map_or(0, |partition| partition.start.0) + 1)
     }
 
-    /// Stores a record that makes this consumer the active one, unless another consumer was faster. Returns the record
-    /// that is stored.
+    /// Tries to store a lease record that makes this consumer the active one. Returns the record that the
+    /// broker has stored, which belongs to another consumer if that consumer was faster.
     async fn store(
         &mut self,
         client: &mut Client,
@@ -296,7 +300,8 @@ impl Lease {
     }
 }
 
-/// Parses a record under `consumers/{id}`. If the record names no instance, no consumer counts as active.
+/// Parses a lease record, which is stored under `consumers/{id}`. A record that names no instance is
+/// treated as a released lease, so any consumer may take over.
 fn turn(offset: Offset, payload: &[u8]) -> Turn {
     let record: Value = serde_json::from_slice(payload).unwrap_or_default();
     let instance = record["instance"].as_str().unwrap_or_default().to_owned();

@@ -1,6 +1,6 @@
 //! Reads the files that users write: the rules, a webhook's template, a secret.
 //!
-//! No other code of rules and notifications accesses the disk.
+//! The code for rules and notifications accesses the disk only through this module.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -17,10 +17,12 @@ use crate::rules::names::{Names, Told};
 use crate::rules::{About, Audience, Book, Quiet, Rules, Verdict, labels};
 use crate::sample::Sample;
 
-/// The step in milliseconds by which the clock advances between records, unless they are far apart.
+/// The step, in milliseconds, by which the simulated clock advances between two records. The step is
+/// larger if the records are far apart.
 const STEP_MS: u64 = 1_000;
 
-/// The maximum number of steps between two records. It keeps the replay of a log with a gap of a year short.
+/// The maximum number of steps in which the simulated clock advances between two records. This limit
+/// keeps a replay fast even if the log has a gap of a year.
 const STEPS_MAX: u64 = 3_600;
 
 /// An alert about which people would have been notified.
@@ -28,8 +30,9 @@ const STEPS_MAX: u64 = 3_600;
 pub struct Rung {
     /// The alert.
     pub alert: Alert,
-    /// Whether messages about the alert would have been sent, and not only a line printed on the console. No messages
-    /// are sent in quiet hours, or because of late samples (those that could not be sent when they were measured).
+    /// Whether messages about the alert would have been sent. If false, the alert would only have been
+    /// printed on the console. That happens in quiet hours, and for alerts that are caused by late samples
+    /// (samples that could not be sent when they were measured).
     pub loud: bool,
 }
 

@@ -1,9 +1,10 @@
 //! Sends messages from the command line: `aklight alerts retry` sends dead letters (messages that could not be
-//! delivered) again, `aklight alerts test` tries channels.
+//! delivered) again, `aklight alerts test` sends a test message through the channels.
 //!
-//! A delivery service may have accepted a message although the request timed out. So before a message is sent again,
-//! the service is asked whether it already has this message, if it can answer that. Messages that are out of date are
-//! not sent. Otherwise people would be notified of an alert that ended long ago, and never of its end.
+//! A delivery service may have accepted a message although the request timed out. So if the service supports
+//! look-ups, the command checks whether the service already has a message before sending it again. Messages that are
+//! out of date are not sent. Otherwise people would be notified of an alert that ended long ago, and never of its
+//! end.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,8 +27,8 @@ use crate::notify::figures::moment;
 use crate::notify::sender::{Event, Order, Patience, Sender};
 use crate::rules::{Channel, Kind};
 
-/// Returns the limits for sending from the command line. They are short, because a user waits at the terminal: a few
-/// attempts, and one check of the result.
+/// Returns the timeouts and limits for sending from the command line. They allow only a few attempts and
+/// one check of the result, because a user waits at the terminal.
 fn patience() -> Patience {
     Patience {
         age_max: Duration::from_secs(10),
@@ -79,7 +80,8 @@ pub struct TestResult {
     pub trouble: Option<String>,
 }
 
-/// Sends a test message from this process through each channel that is set up and that `wanted` selects.
+/// Sends a test message through each configured channel that `wanted` selects. This process sends the
+/// messages itself.
 ///
 /// # Errors
 /// All mistakes in the settings of the channels.
@@ -137,9 +139,9 @@ async fn send(
     Ok(trouble)
 }
 
-/// Removes outdated alerts from undelivered messages (letters), and returns the messages that are not empty then. An
-/// alert is outdated if the consumer's state file shows another state than the message reports. If that file does
-/// not exist, all messages of the consumer are returned.
+/// Removes outdated alerts from the undelivered messages `letters`, and returns the messages that still
+/// contain an alert. An alert is outdated if its state in the message differs from its state in the
+/// consumer's state file. If a consumer has no state file, all its messages are returned.
 fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     let mut memories: BTreeMap<String, Option<Memory>> = BTreeMap::new();
     let mut left = Vec::new();
@@ -167,8 +169,8 @@ fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     left
 }
 
-/// Sends undelivered messages (letters) again, appends those that fail to `dead`, and returns the number of failed
-/// ones.
+/// Sends the undelivered messages `letters` again. Messages that fail again are appended to `dead`.
+/// Returns the number of messages that failed.
 ///
 /// # Errors
 /// When a message that failed cannot be stored. All messages are then kept for the next attempt.

@@ -46,12 +46,13 @@ use turns::{Turn, turned};
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
-/// The number of ticks between writes of the state file while there is nothing to send. After a crash, the records of
-/// that time are processed again. A write and the acknowledgement to the brokers cost more than judging five seconds of
-/// samples.
+/// The number of ticks between two writes of the state file while there is nothing to send. After a
+/// crash, the records since the last write are processed again. That is the cheaper choice: judging five
+/// seconds of samples costs less than writing the file and sending the acknowledgement to the brokers.
 const TICKS_PER_WRITE: u32 = 10;
-/// The maximum number of waiting records that are processed before an alert is written to the state file. Processing
-/// them first lets several alerts share a write, and takes about a millisecond.
+/// The maximum number of waiting records that are processed before a new alert is written to the state
+/// file. Alerts that these records cause can then share the same write. Processing this many records
+/// takes about a millisecond.
 const BATCH_MAX: usize = 256;
 /// How long the shutdown waits for outstanding replies from delivery services and the broker.
 const ANSWERS_GRACE: Duration = Duration::from_secs(2);
@@ -179,21 +180,24 @@ struct Shell {
     clock: SharedClock,
     moments: Moments,
     engine: Engine,
-    /// The task that acquires and renews the lease, which lets only one of several consumers with the same id be
-    /// active. `None` for a consumer that stores nothing and is always active.
+    /// The task that acquires and renews the lease. The lease ensures that only one of several consumers
+    /// with the same id is active. This field is `None` if the consumer stores no state, because such a
+    /// consumer is always active.
     turn: Option<Turn>,
     /// The subscription to the topics. It is opened when this consumer becomes the active one among the consumers with
     /// the same id.
     subscription: Option<Subscription>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
-    /// An event of the subscription that waits, because it arrived while no records could be processed.
+    /// An event of the subscription that was put aside, because it arrived while the consumer could not
+    /// process records.
     held: Option<SubscriptionEvent>,
     connected: bool,
     /// How many times this consumer has taken over from another consumer with the same id.
     others: u32,
     said_waiting: bool,
-    /// The last logged summary of what is watched, and the time from the start until it was logged.
+    /// The last summary that was logged of what this consumer watches, and how long after the consumer's
+    /// start it was logged.
     said_watching: Option<(Watching, Duration)>,
     /// Whether records are processed at present: see `holds`.
     holding: bool,
@@ -235,8 +239,8 @@ impl Shell {
         Ok(code)
     }
 
-    /// Processes the events that have already arrived, up to a limit. When a thousand topics fire at once, they share a
-    /// few writes instead of needing one each.
+    /// Processes the events that have already arrived, up to a limit. So when a thousand topics fire at
+    /// once, their alerts share a few writes of the state file instead of needing one write each.
     async fn take_waiting(&mut self) -> anyhow::Result<()> {
         for _ in 0..BATCH_MAX {
             if !self.holds() {
@@ -251,9 +255,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Processes an event of the subscription if the consumer may process records now (see `holds`). Otherwise keeps
-    /// the event for later. The caller made the same check before it waited for the event, but the process may have
-    /// been suspended for a long time since.
+    /// Processes an event of the subscription if the consumer may process records now (see `holds`).
+    /// Otherwise keeps the event for later. The caller already checked `holds` before it waited for the
+    /// event. The check is repeated because the process may have been suspended for a long time since then.
     async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
         if self.holds() {
             return self.on_subscription(event).await;
@@ -291,9 +295,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Prepares to read the records that were stored while this consumer was not connected. The broker's start
-    /// positions may lie before records that this consumer has already processed. In that case, either the broker did
-    /// not receive the acknowledgement in time, or its log was replaced by another log.
+    /// Prepares to read the records that were stored while this consumer was not connected. The broker may
+    /// start at an offset that this consumer has already processed. This has two possible causes: the broker
+    /// did not receive the acknowledgement in time, or the broker's log was replaced by another log.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let ends = self.ends().await;
         self.engine.read_backlog(&ends);
@@ -412,8 +416,8 @@ impl Shell {
                 Some(subscription) => subscription.close().await,
                 None => true,
             };
-            // This consumer stays the active one until the last acknowledgement is confirmed, so that the next one
-            // begins after the acknowledged records.
+            // The lease is released only after the broker has confirmed the last acknowledgement, so that the next
+            // active consumer begins after the acknowledged records.
             if let Some(Turn { stop, keeper, .. }) = self.turn.take() {
                 let _ = stop.send(());
                 let _ = keeper.await;

@@ -1,4 +1,5 @@
-//! Parses a payload as a sample: a flat JSON object with a number called `value`, or that number alone.
+//! Parses a payload as a sample. The payload is either a flat JSON object with a numeric field `value`,
+//! or just a number.
 
 use serde_json::{Map, Value};
 

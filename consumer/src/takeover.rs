@@ -1,4 +1,5 @@
-//! Reads from a broker the records that another consumer of the same name left: see [`Left`].
+//! Reads the records that another consumer with the same id has stored at a broker, so that this
+//! consumer can take over from it. See [`Left`].
 
 use aklight_common::client::{Client, ClientConfig, ClientError};
 use aklight_common::{Pattern, PatternError};
@@ -15,8 +16,8 @@ pub(crate) enum TakeoverError {
     Pattern(#[from] PatternError),
 }
 
-/// The pattern of the containers' `state` topics. A container's label can ask for an alert when its topic receives no
-/// samples.
+/// The pattern of the containers' `state` topics. They are needed because a container's label can define
+/// an alert that fires when the container's `state` topic receives no samples.
 const STATES: &str = "metrics/docker/+/+/state";
 
 /// Reads the records that another consumer named `consumer` has stored. `awaited` matches the topics whose missing
@@ -36,8 +37,8 @@ pub(crate) async fn read(
     }
     heard.retain(|message| followed.iter().any(|it| it.matches(message.topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
-    // All records of users' actions and of message deliveries are fetched. There are few of them, because each
-    // is written by a person or describes a message to a person.
+    // Fetches all records about users' actions and about message deliveries. There are few such records,
+    // because each one is either written by a person or describes a message to a person.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;

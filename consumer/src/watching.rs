@@ -1,6 +1,6 @@
-//! What a consumer reports about itself in its records under `consumers/{id}`: how much it watches, by how many rules,
-//! which channels it notifies, and what is muted. The web page, `aklight top` and `aklight alerts list` use this to
-//! show whether a consumer is watching.
+//! The status that a consumer reports in its records under `consumers/{id}`: the numbers of machines,
+//! containers and rules, the channels that it notifies, and the mutes. The web page, `aklight top` and
+//! `aklight alerts list` use this status to show whether a consumer is watching.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Tests of the task that stores records about alerts at the broker. It sends many records at once
-//! and keeps the order of those about one alert.
+//! Tests of the task that stores records about alerts at the broker. The task sends many records at
+//! once, but keeps the records of each alert in order.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod support;
@@ -52,7 +52,8 @@ async fn a_broker_that_is_busy_in_between_changes_no_alerts_order() {
 }
 
 /// The broker stored a record long ago, but the consumer was killed before it removed the record
-/// from its state file. The record counts as stored.
+/// from its state file. When the consumer sends the record again, the broker refuses its sequence
+/// number as too old. The consumer then treats the record as stored and stops retrying.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_far_behind_what_the_broker_has_is_done() {
     let broker = FakeBroker::start();

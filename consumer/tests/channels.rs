@@ -39,7 +39,7 @@ fn patience() -> Patience {
     }
 }
 
-/// Returns short limits, for tests with servers that do not exist.
+/// Returns short timeouts, for tests in which the server cannot be reached.
 fn hasty() -> Patience {
     Patience { age_max: Duration::from_millis(200), ..patience() }
 }
@@ -234,9 +234,9 @@ async fn what_is_held_up_is_said_once_and_tried_on() {
     );
 }
 
-/// The webhook has just failed, so nothing is sent to it for a while (the circuit breaker is open).
-/// Messages that wait are still reported as delayed. They are given up when they are too old, and
-/// not only when the webhook is tried again.
+/// The webhook has just failed, so the circuit breaker is open and no requests are sent for a
+/// while. During this pause, the sender still reports waiting messages as delayed. It also gives up
+/// a message as soon as the message is too old, without waiting for the pause to end.
 #[tokio::test]
 async fn what_waits_for_the_circuit_is_held_up_too_and_grows_too_old() {
     let server = hook(vec![ResponseTemplate::new(503)]).await;
@@ -283,8 +283,9 @@ async fn ids(server: &MockServer) -> Vec<String> {
     keys.map(|key| key.expect("text")[..4].to_owned()).collect()
 }
 
-/// While the webhook fails, one of two alerts ends, a third one fires and ends, and a fourth one
-/// fires. The messages that are sent afterwards contain only what is still true.
+/// While the webhook is down, the alerts change: one of two firing alerts ends, a third alert fires
+/// and ends, and a fourth alert fires. The messages that are sent afterwards contain only what is
+/// still true.
 #[tokio::test]
 async fn a_message_that_waited_for_its_carrier_tells_how_things_stand() {
     let server = hook(vec![ResponseTemplate::new(503)]).await;

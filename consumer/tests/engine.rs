@@ -189,9 +189,9 @@ impl Stage {
         std::iter::from_fn(|| self.announcements.try_recv().ok()).map(|a| a.sequence).collect()
     }
 
-    /// Reads the records that were sent to the broker since the last call. For each record whose
-    /// topic begins with `prefix`, returns the state of its alert or the status of its message.
-    /// Drops the other records.
+    /// Reads the records that were sent to the broker since the last call, and keeps those whose
+    /// topic begins with `prefix`. Returns one word for each record: the state if the record is
+    /// about an alert, or the delivery status if it is about a message.
     fn recorded(&mut self, prefix: &str) -> Vec<String> {
         let records = self.records(prefix);
         let said = |record: &Value| {
@@ -240,8 +240,8 @@ fn nothing_is_told_and_nothing_acknowledged_before_it_is_written() {
     assert!(stage.rung().is_empty() && stage.recorded("alerts/").is_empty());
 }
 
-/// The consumer is killed after it wrote its state file and before it sent the messages in it. The
-/// next run sends them.
+/// The consumer is killed after it has written messages to its state file, but before it has sent
+/// them. The consumer sends the messages after its restart.
 #[test]
 fn what_was_written_and_not_told_is_told_by_the_next_run() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -280,8 +280,8 @@ fn what_was_written_and_not_told_is_told_by_the_next_run() {
 fn a_state_that_cannot_be_written_silences_no_alert_and_acknowledges_nothing() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut stage = Stage::open(folder.path());
-    // The state is first written to a new file beside the old one. A folder of that name makes the
-    // write fail.
+    // The state is first written to a temporary file next to the state file. The test creates a
+    // folder with the temporary file's name, so that the write fails.
     let in_the_way = folder.path().join("c1.offsets.new");
     std::fs::create_dir(&in_the_way).expect("made");
     stage.sample(CPU, 0, 0, 90.0);
@@ -385,9 +385,9 @@ fn message(topic: &str, payload: &str) -> Message {
     }
 }
 
-/// A consumer's machine fails, and so do producers whose samples it received. A second consumer of
-/// the same name takes over and reports the silence of these producers, although it never received
-/// their samples.
+/// A consumer's machine fails, and some of the monitored producers fail at the same time. A second
+/// consumer with the same id takes over. It reports that these producers are silent, although it
+/// never received a sample from them.
 #[test]
 fn who_takes_over_misses_what_the_other_one_had_heard_of() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -487,8 +487,9 @@ fn left(stage: &mut Stage) -> Left {
     left
 }
 
-/// A consumer's machine is lost, with all messages that waited there. Another consumer of the same
-/// name takes over and sends those that are not recorded as sent.
+/// A consumer's machine is lost, together with all messages that were waiting on it. Another
+/// consumer with the same id takes over. It sends every message that the broker's records do not
+/// show as sent.
 #[test]
 fn who_takes_over_tells_what_was_never_said_to_be_sent() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -572,9 +573,10 @@ fn who_takes_over_tells_the_end_without_the_value_of_the_next_alert() {
     assert!(told.iter().all(|text| !text.contains("93")), "{told:?}");
 }
 
-/// A consumer dies with e-mails that were not sent and with records that were not stored. Another
-/// consumer of the same name sends the e-mail that it knows of, and one about the end of the alert.
-/// Then the first consumer is started again, and sends nothing.
+/// A consumer dies before it has sent its e-mails and before it has stored all its records at the
+/// broker. A second consumer with the same id takes over. It sends the one e-mail that the stored
+/// records mention, and later an e-mail about the end of that alert. Then the first consumer is
+/// started again, and must send nothing.
 #[test]
 fn who_comes_back_tells_nothing_that_another_told() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -616,13 +618,14 @@ fn who_comes_back_tells_nothing_that_another_told() {
     back.engine.begin(NOW_MS + 60_000);
     back.engine.commit(NOW_MS + 60_000);
     assert_eq!(back.rung().len(), 0);
-    // The records that waited in the first consumer's state file are still stored under their
-    // sequence numbers, but contain the current state of the alerts and e-mails.
+    // The first consumer now sends the records that waited in its state file. They keep their
+    // sequence numbers, but their content is updated to the current state of the alerts and
+    // e-mails.
     assert_eq!(back.recorded(""), ["sent", "ok", "failed", "ok"]);
 }
 
 /// A consumer dies before it acknowledges the processed samples to the broker. The consumer that
-/// takes over receives them again, and sends no second message about them.
+/// takes over receives these samples again, but does not repeat the messages that they caused.
 #[test]
 fn what_the_broker_sends_again_after_a_takeover_rings_no_second_time() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -641,8 +644,8 @@ fn what_the_broker_sends_again_after_a_takeover_rings_no_second_time() {
     assert_eq!((second.rung().len(), second.recorded("alerts/").len()), (0, 0));
 }
 
-/// A consumer dies after a channel gave up a message, and before the fallback channel delivered the
-/// alert. The consumer that takes over sends it by the fallback channel.
+/// A channel gives up on a message, and the consumer dies before the fallback channel has delivered
+/// the alert. The consumer that takes over sends the alert through the fallback channel.
 #[test]
 fn who_takes_over_tells_what_was_on_its_way_by_the_fallback() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
@@ -749,7 +752,7 @@ fn a_containers_label_is_a_rule_for_it_alone_as_long_as_it_is_there() {
     let rung = stage.rung();
     assert_eq!(rung.len(), 1, "{rung:?}");
     assert_eq!(rung[0].notice.alert.reason, "the container was removed");
-    // Another container with the same name has no label, so the rule in the rules file applies to
+    // A new container reuses the name but has no label, so the rule from the rules file applies to
     // it.
     stage.payload("info/docker/p/web", 6, info("").as_bytes());
     stage.sample(WEB, 7, 0, 60.0);
@@ -1106,7 +1109,7 @@ fn the_end_of_what_has_no_more_samples_is_told_when_the_mute_ends() {
 }
 
 /// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The messages that
-/// waited for the end of the mute are then sent.
+/// the mute held back are then sent without waiting for the rest of the hour.
 #[test]
 fn an_unmute_brings_forward_an_end_and_a_reminder_that_waited_for_the_mute() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1154,8 +1157,8 @@ fn an_unmute_brings_forward_an_end_and_a_reminder_that_waited_for_the_mute() {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A user sets the clock back or forward by an hour, for example for summer time. All durations are
-/// measured as if the clock had not been set.
+/// A user sets the clock back or forward by an hour, for example for summer time. The change of the
+/// clock does not affect any duration that the consumer measures.
 #[test]
 fn a_clock_that_is_set_back_holds_nothing_and_one_set_forward_hurries_nothing() {
     let rules = r#"
@@ -1212,8 +1215,8 @@ increase = "1m"
             }
         }
         let seen: Vec<_> = seen.iter().map(|(second, what)| (*second, what.as_str())).collect();
-        // A restarted consumer counts silence from its restart, because it received no samples
-        // before.
+        // A restarted consumer counts a topic's silence from the restart, because it could not
+        // receive samples before then.
         let silent = if restarted { 35 } else { 30 };
         let expect =
             [(10, "hot firing"), (silent, "silent firing"), (40, "reminder"), (65, "grown ok")];
@@ -1344,8 +1347,9 @@ notify = ["email"]
 fallback = ["whatsapp"]
 "#;
 
-/// If a channel delivers nothing, the fallback channel must report the alert. It does so once for
-/// all recipients of the first channel, whether or not the messages to them are delivered later.
+/// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel
+/// reports it only once, even if the failing channel has several recipients. It makes no difference
+/// whether the delayed messages are delivered later.
 #[test]
 fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1381,7 +1385,7 @@ fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
         let of = records.iter().filter(move |record| record["to"] == to);
         of.map(|record| record["status"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
     };
-    // After the restart, the consumer sends the records again that the broker had not confirmed. So
+    // After the restart, the consumer resends all records that the broker had not confirmed. So
     // this test ignores repeated records.
     assert_eq!(without_repeats(told("anna@example.org")), ["queued", "delayed", "failed"]);
     assert_eq!(without_repeats(told("ben@example.org")), ["queued", "delayed", "sent"]);
@@ -1463,8 +1467,8 @@ fn by_telephone(rung: &[Order]) -> Vec<Kind> {
     telephone.flat_map(|order| order.notice.alerts()).map(|alert| alert.kind).collect()
 }
 
-/// An alert ends and fires again while it is muted, so nobody is told of that end. The fallback
-/// channel reports the next end, which is the first one that people are told of.
+/// An alert ends and fires again while it is muted, so nobody is told of that end. When the alert
+/// ends a second time, people are told, and the fallback channel must report this end too.
 #[test]
 fn who_was_told_instead_is_told_the_end_that_is_told_at_all() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1536,8 +1540,9 @@ fn what_is_held_up_without_a_fallback_is_printed() {
     assert!(stage.printed().contains("delayed (refused)"), "{}", stage.printed());
 }
 
-/// The fallback channel sends nothing if the rule notifies it anyway, because people know of the
-/// alert then. If two channels fail, the next one reports the alert only once.
+/// The fallback channel sends no extra message if it is also a regular channel of the rule, because
+/// it has already reported the alert. If two channels fail, their fallback reports the alert only
+/// once.
 #[test]
 fn a_fallback_tells_nobody_twice() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1592,8 +1597,8 @@ fn a_channel_that_is_out_takes_no_room_from_another() {
     assert_eq!(stage.rung().len(), 1, "one message by WhatsApp: {}", stage.printed());
 }
 
-/// In state files of earlier versions, an e-mail is addressed to all recipients together. It is
-/// sent to each of them.
+/// In state files of earlier versions, one e-mail is addressed to all recipients together. The
+/// consumer sends such an e-mail to each recipient separately.
 #[test]
 fn a_file_of_before_has_its_mails_sent_to_each() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1664,8 +1669,8 @@ fn a_label_that_asks_for_silence_counts_it_from_when_the_container_was_heard() {
     assert!(stage.printed().contains("sent nothing for 5 s"), "{}", stage.printed());
 }
 
-/// A rule is removed, and the consumer rereads its rules or is restarted. No alert of the rule
-/// remains firing. People are not told that the problem is over, because it may not be.
+/// A rule is removed, and the consumer rereads its rules or is restarted. All alerts of the rule
+/// end. But people are not notified, because the problem itself may still exist.
 #[test]
 fn an_alert_whose_rule_is_gone_ends_without_a_word() {
     for restarted in [false, true] {
@@ -1747,8 +1752,8 @@ fn a_silence_that_is_acknowledged_is_recorded_as_long_as_it_is() {
     assert_eq!(records.last().expect("one")["value"], 40.0);
 }
 
-/// A container ended before it was watched, so there is no event about its end. Its `state` sample
-/// contains the same details.
+/// A container exited before monitoring began, so there is no event about its exit. The alert takes
+/// the details, such as the exit code, from the container's `state` sample instead.
 #[test]
 fn a_container_that_had_failed_before_rings_with_its_exit_code_too() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1800,8 +1805,8 @@ fn a_message_tells_how_things_stand_when_it_is_sent() {
             }
         }
         assert_eq!(seen, expect, "{story}");
-        // For each message that is recorded as queued, a second record gives its final status. So a
-        // consumer that takes over does not send it again.
+        // Each message that was recorded as queued gets a second record with its final status. So a
+        // consumer that takes over does not send the message again.
         stage.engine.commit(now_ms);
         let deliveries = stage.recorded("deliveries/");
         let queued = deliveries.iter().filter(|status| *status == "queued").count();
@@ -1809,8 +1814,9 @@ fn a_message_tells_how_things_stand_when_it_is_sent() {
     }
 }
 
-/// A reminder becomes due while the message about the beginning of its alert still waits. Another
-/// becomes due before the message about the end is sent. Neither is added to these messages.
+/// A reminder becomes due while the message about the beginning of its alert is waiting to be sent.
+/// A second reminder becomes due before the message about the end is sent. Neither reminder is
+/// added to the waiting message.
 #[test]
 fn a_reminder_is_no_second_alert_in_a_message() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1834,8 +1840,9 @@ fn a_reminder_is_no_second_alert_in_a_message() {
     assert_eq!(told(&mut stage), [Kind::Resolved]);
 }
 
-/// Before the message about an alert is sent, the alert is muted or acknowledged, quiet hours
-/// begin, or the rule is removed. Then the message is not sent.
+/// A message about an alert is waiting to be sent. The message is not sent if one of these things
+/// happens first: the alert is muted, the alert is acknowledged, quiet hours begin, or the rule is
+/// removed.
 #[test]
 fn what_nobody_wants_to_hear_any_more_is_not_sent() {
     let mute = format!(
@@ -1844,8 +1851,8 @@ fn what_nobody_wants_to_hear_any_more_is_not_sent() {
     );
     let ack = r##"{"action":"acknowledge","rule":"+","match":"#","by":"anna"}"##.to_owned();
     let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{BY_MAIL}");
-    // Each case has a user's action, the rules that are in force after it, and the messages that
-    // are sent a minute later, when the value is still beyond the limit.
+    // Each case has a name, a user's action, the rules in force after the action, and the expected
+    // messages. These messages are sent a minute later, when the value is still beyond the limit.
     for (what, action, rules, later) in [
         ("muted", Some(mute), BY_MAIL, vec![Kind::Fired]),
         ("acknowledged", Some(ack), BY_MAIL, vec![]),
@@ -1878,8 +1885,8 @@ fn what_nobody_wants_to_hear_any_more_is_not_sent() {
     }
 }
 
-/// The consumer was stopped for an hour. The records of that time are judged, and people are told
-/// only the final state.
+/// The consumer was stopped for an hour. After its restart, it judges the records of that hour, but
+/// tells people only the final state of each alert.
 #[test]
 fn of_a_backlog_people_are_told_what_is_so_at_its_end() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1962,8 +1969,9 @@ fn what_was_wrong_with_a_machine_ends_when_its_silence_is_told() {
     assert_eq!(rules, ["hot", "silent"]);
 }
 
-/// A consumer is killed while the message about two alerts waits for further alerts. One of the
-/// alerts ends before the consumer runs again. The message then contains only the other alert.
+/// One message about two alerts is held back, so that further alerts can be added to it. Meanwhile
+/// the consumer is killed. One of the alerts ends before the consumer runs again. The message then
+/// contains only the other alert.
 #[test]
 fn what_nobody_was_sent_is_told_after_a_restart_as_it_stands_then() {
     const DB: &str = "metrics/docker/db/cpu";
@@ -2025,8 +2033,9 @@ fire = "> 80"
     send(&mut stage, parts, 0, 95.0);
     send(&mut stage, others, 0, 95.0);
     assert_eq!(stage.deliver(NOW_MS), 8);
-    // No samples arrive for a minute. After that, other samples of the same container and disk
-    // arrive first. This does not prove that the container or the file system has stopped.
+    // No samples arrive for a minute. When samples resume, other topics of the same container and
+    // the same disk receive theirs first. The consumer must not conclude from this that the
+    // container or the file system has stopped.
     for second in [60, 61] {
         send(&mut stage, goes_on, second, 0.0);
     }
@@ -2100,8 +2109,9 @@ fn an_end_that_was_withheld_is_told_though_the_container_is_gone() {
     assert_eq!(said(&stage.rung()).len(), 1);
 }
 
-/// Records may contain impossible times, because the clock of a machine has an empty battery, or
-/// because a user wrote the record by hand. A consumer must process such records without failing.
+/// A record may contain an impossible time, for example if the battery of a machine's clock is
+/// empty or if a user wrote the record by hand. A consumer must process such records without
+/// failing.
 #[test]
 fn no_time_in_a_record_stops_a_consumer() {
     const TIMES: [u64; 6] = [0, 1, NOW_MS, 1 << 63, u64::MAX - 1, u64::MAX];
@@ -2205,9 +2215,9 @@ fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
     assert_eq!(stage.deliver(NOW_MS), 2, "the end of the alert");
 }
 
-/// A record says that a machine was removed from monitoring. The samples of the machine's
-/// containers are in other partitions, so samples that are older than this record may arrive after
-/// it. They must be ignored.
+/// A record says that a machine was removed from monitoring. Older samples of the machine's
+/// containers may still arrive after this record, because they are in other partitions. The
+/// consumer must ignore these samples.
 #[test]
 fn what_a_forgotten_machine_sent_before_is_not_judged_after_it() {
     let folder = tempfile::tempdir().expect("a folder");

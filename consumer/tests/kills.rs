@@ -47,16 +47,16 @@ fn draw(state: &mut u64) -> u64 {
     *state
 }
 
-/// Returns whether a WhatsApp message reports a certain change of an alert about `machine`. The
-/// change is recognized by `mark` in a message with a single alert, and by `word` at the start of a
-/// line in a message with several alerts.
+/// Returns whether the WhatsApp message `body` reports a certain change of an alert about
+/// `machine`. A message with a single alert must contain `mark`. A message with several alerts must
+/// have a line that starts with `word`.
 fn says(body: &str, mark: &str, word: &str, machine: &str) -> bool {
     let alone = body.contains(mark) && !body.contains(" alerts\n") && body.contains(machine);
     alone || body.lines().any(|line| line.starts_with(word) && line.contains(machine))
 }
 
-/// Returns the idempotency keys with which the webhook received each change of an alert, by its
-/// topic and state.
+/// Returns the idempotency keys that the webhook received, grouped by the topic and the state of
+/// the alert.
 async fn told(webhook: &MockServer) -> BTreeMap<(String, String), BTreeSet<String>> {
     let mut told: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for request in webhook.received_requests().await.expect("recorded") {
@@ -102,7 +102,8 @@ async fn no_moment_of_a_kill_loses_or_doubles_a_message_or_a_record() {
     let at_twilio = |mark: &str, word: &str, machine: &str| {
         bodies.all().iter().filter(|body| says(body, mark, word, machine)).count()
     };
-    // An alert must not end before its message is sent, because no message would be sent then.
+    // The test waits until the message is sent before it ends the alert. If the alert ended
+    // earlier, the consumer would drop the message.
     let is_told = |round: u64| at_twilio(FIRED, "FIRING", &format!("{}: CPU use", name(round))) > 0;
     for round in 0..ROUNDS {
         let consumer = Consumer::start(&broker, folder.path(), &args, &env);
@@ -228,8 +229,8 @@ async fn of_two_consumers_of_one_name_one_rings_and_the_other_takes_over() {
     assert_eq!(first.lines().len(), 1, "the end of 'web' is not repeated: {:?}", first.lines());
 }
 
-/// A producer stops sending at the same time as the consumer that received its samples ends. A
-/// second consumer takes over and reports the silence.
+/// A producer stops sending, and the active consumer ends at the same time. A second consumer takes
+/// over and reports that the producer is silent.
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_that_begins_before_another_takes_over_is_told() {
     let silent = "[[rule]]\nname = \"silent\"\nmatch = \"metrics/docker/+/cpu\"\nabsent = \"10s\"";
@@ -263,9 +264,9 @@ async fn one_that_was_stopped_for_too_long_ends_instead_of_ringing_twice() {
     assert_eq!(broker.announced("hot"), ["firing"]);
 }
 
-/// A consumer's machine is lost while a message waits on it, or while Twilio has the message and
-/// has not answered yet. A second consumer of the same name takes over and reports the alert, and
-/// no message arrives twice.
+/// A consumer's machine is lost at one of two moments: while a message is waiting to be sent, or
+/// after Twilio has received the message but before it answers. A second consumer with the same id
+/// takes over and reports the alert. No message arrives twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waits_on_a_machine_that_is_lost_is_told_once_by_who_takes_over() {
     tokio::join!(lose_a_machine("5s"), lose_a_machine("0s"));
@@ -321,8 +322,8 @@ async fn lose_a_machine(group_wait: &str) {
     assert_eq!(first.count(RESOLVED), 0);
 }
 
-/// A consumer is restarted while no broker answers, so it does not know whether another consumer of
-/// its name is active. It sends its waiting messages all the same, after a while.
+/// A consumer is restarted while no broker answers, so it does not know whether another consumer
+/// with the same id is active. After a while, it sends its waiting messages anyway.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waited_is_told_after_a_restart_though_no_broker_answers() {
     let webhook = MockServer::start().await;

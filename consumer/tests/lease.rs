@@ -36,8 +36,8 @@ async fn a_consumer_keeps_its_turn_where_another_partition_begins_far_beyond_tha
     assert_eq!(first.step().await.expect("an answer"), Step::Others);
 }
 
-/// A consumer uses one connection for all records that keep it active, because the broker writes a
-/// line to its log for each connection.
+/// A consumer sends all its lease renewals over one connection, because each new connection adds a
+/// line to the broker's log.
 #[tokio::test(flavor = "multi_thread")]
 async fn turns_share_a_connection() {
     let broker = FakeBroker::start();
@@ -50,8 +50,8 @@ async fn turns_share_a_connection() {
     assert_eq!(broker.log().turn_takers, 1);
 }
 
-/// The record that keeps a consumer active also says what the consumer watches and what is muted.
-/// The web page shows this.
+/// The record that renews a consumer's lease also says what the consumer watches and what is muted.
+/// The web page shows this information.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_turn_says_what_is_watched_and_at_once_what_is_muted() {
     let broker = FakeBroker::start();
@@ -78,8 +78,8 @@ async fn a_turn_says_what_is_watched_and_at_once_what_is_muted() {
     assert_eq!((&turn["state"], &turn["value"]), (&"ended".into(), &0.into()));
 }
 
-/// If the broker refuses the records that keep a consumer active, the consumer judges no samples,
-/// and its log says so.
+/// If the broker refuses the records that renew a consumer's lease, the consumer judges no samples
+/// and reports this in its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_whose_turns_are_refused_says_that_it_judges_nothing() {
     let broker = FakeBroker::start();

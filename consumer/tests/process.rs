@@ -25,7 +25,7 @@ clear = "< 70"
 for = "1s"
 "#;
 
-/// Returns how often the consumer printed the sample at each offset.
+/// Returns, for each offset, how many times the consumer printed the sample with that offset.
 fn offsets(lines: &[String]) -> BTreeMap<u64, usize> {
     let mut seen = BTreeMap::new();
     for line in lines {
@@ -156,7 +156,8 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
 
         let second = start();
         broker.sample("web", t0 + 1500, 92.0);
-        // The alert must not end before its message is sent, because no message would be sent then.
+        // The test waits until the message is sent before it ends the alert. If the alert ended
+        // earlier, the consumer would drop the message.
         until("the alert is sent", || bodies.with(FIRED) == 1).await;
         broker.sample("web", t0 + 2000, 50.0);
         until("the end is sent", || bodies.with(RESOLVED) == 1).await;
@@ -303,8 +304,8 @@ async fn the_end_that_a_broker_without_a_leader_knows_is_not_believed() {
     }
     until("the state is written", || processed(folder.path(), 5)).await;
     first.killed();
-    // The next consumer connects to another broker, whose copy of the log lags and which has no
-    // leader to ask.
+    // The next consumer connects to another broker. That broker's copy of the log lags behind, and
+    // there is no leader that it could ask for the real end of the log.
     let behind = FakeBroker::start();
     behind.log().leaderless = true;
     let second = Consumer::start(&behind, folder.path(), &["--samples"], &[]);

@@ -170,8 +170,8 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // The last failure is at 600 minutes. The alert ends at 717, because it waits for nearly two
-    // hours without a failure.
+    // The last failure is at minute 600. The alert ends at minute 717, because the rule now
+    // requires nearly two hours without a failure.
     let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
     assert_eq!(told, expect);
 }
@@ -228,8 +228,8 @@ fn the_first_sample_that_is_not_late_makes_up_for_what_people_missed() {
     );
 }
 
-/// If people were told that an alert fires, but not that it ended, they are not told when it fires
-/// again.
+/// An alert ends and fires again before people are told of its end. They get no second message that
+/// it fires, because they already believe so.
 #[test]
 fn what_fires_again_before_its_end_was_told_is_no_news() {
     story(
@@ -252,8 +252,7 @@ fn a_sample_that_was_overtaken_says_nothing_new() {
     );
 }
 
-/// An alert fires at the same time whether the clock of the machine that measures is right or
-/// wrong.
+/// An alert fires at the same moment even if the measuring machine's clock is wrong.
 #[test]
 fn a_wrong_clock_at_the_source_holds_nothing_back() {
     for wrong in ["3m", "1day", "2years", "-3m", "-1day", "-2years"] {
@@ -268,8 +267,8 @@ fn a_wrong_clock_at_the_source_holds_nothing_back() {
     }
 }
 
-/// The clock of the machine that measures is set while the value is beyond the limit, and again
-/// while the alert fires. This changes no duration.
+/// The measuring machine's clock is changed twice: while the value is beyond the limit, and while
+/// the alert fires. Neither change affects the durations that the rule measures.
 #[test]
 fn a_clock_that_is_set_at_the_source_holds_nothing_and_hurries_nothing() {
     for (one, other) in [("1h", "0s"), ("0s", "1h"), ("0s", "-1day"), ("-1year", "20years")] {
@@ -294,8 +293,9 @@ fn a_clock_that_is_set_at_the_source_holds_nothing_and_hurries_nothing() {
     }
 }
 
-/// Timers are not exact, so samples that are measured every minute are a little more or less than a
-/// minute apart. A condition that all of them meet still counts as holding without interruption.
+/// Timers are not exact, so samples that are measured every minute may be slightly more than a
+/// minute apart, or slightly less. If all samples meet a condition, the rule still treats the
+/// condition as uninterrupted.
 #[test]
 fn a_run_of_seldom_samples_is_unbroken() {
     story_of(
@@ -407,8 +407,8 @@ fn growth_within_a_window_fires_and_a_counter_that_began_anew_is_a_new_baseline(
     );
 }
 
-/// An alert fired while it was muted. People get no reminder of it, because they were not told of
-/// it. They are told of it when the mute ends.
+/// An alert fires while it is muted. People get no reminder, because they were never told of the
+/// alert. Instead, they get the first message about the alert when the mute ends.
 #[test]
 fn a_reminder_is_none_for_a_telephone_that_was_not_told() {
     let rule = rule("fire = \"> 80\"\nrepeat = \"1m\"");
@@ -460,8 +460,8 @@ fn silence_counts_only_from_when_the_consumer_was_listening() {
 }
 
 proptest! {
-    /// A value that never falls below the limit at which an alert ends (`clear`) causes at most one
-    /// alert, however it varies.
+    /// If a value never falls below the rule's `clear` limit, it causes at most one alert, no
+    /// matter how much it varies.
     #[test]
     fn a_value_that_hovers_around_the_threshold_never_flaps(
         values in prop::collection::vec(70.0..200.0_f64, 1..200),
@@ -502,8 +502,9 @@ proptest! {
         }
     }
 
-    /// Samples may be late, or measured by a clock that is set again and again. Still, people are
-    /// never told twice in a row that an alert fires, or that it is over.
+    /// People are never told twice in a row that an alert fires, or twice in a row that it is over.
+    /// This holds even if samples are late or if the measuring machine's clock is changed
+    /// repeatedly.
     #[test]
     fn people_hear_firing_and_resolved_in_turn(
         samples in prop::collection::vec(
@@ -557,8 +558,8 @@ fn the_built_in_rules_hold_no_mistake_and_show_every_key() {
         let is_shown = |line: &str| line.trim_start_matches('#').starts_with(&format!("{key} = "));
         assert!(DEFAULTS.lines().any(is_shown), "'{key}' is shown");
     }
-    // The built-in rules name no fallback channels, because consumers would warn about those that
-    // are not set up.
+    // The built-in rules name no fallback channels. Otherwise every consumer that lacks one of
+    // these channels would log a warning.
     assert!(rules.iter().all(|rule| rule.fallback.is_empty()));
 }
 

@@ -346,8 +346,9 @@ async fn a_twilio_that_stays_away_is_given_up_in_the_end() {
     assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
 }
 
-/// A very long answer must not fill the consumer's memory, so it is not read to its end. Its status
-/// says that the message was accepted, so the message counts as sent.
+/// The consumer reads only the beginning of a very long reply, so that the reply cannot fill its
+/// memory. The HTTP status says that Twilio accepted the message, so the consumer treats the
+/// message as sent.
 #[tokio::test]
 async fn an_answer_without_end_is_not_read_to_it() {
     let long = json!({"sid": "SM1", "status": "queued", "filler": "x".repeat(5 << 20)});
@@ -360,8 +361,8 @@ async fn an_answer_without_end_is_not_read_to_it() {
 async fn the_rate_limit_spaces_messages_after_the_first_few() {
     let server = twilio(vec![]).await;
     let mut settings = settings(&server.uri(), None);
-    // This limit allows one message every half second, after the first five, which are sent at
-    // once.
+    // With this limit, the first five messages are sent at once, and then one message every half
+    // second.
     settings.per_minute = 120;
     let began = Instant::now();
     let events = send(settings, patience(), (1..=7).map(notice).collect(), false).await;
@@ -391,8 +392,8 @@ async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
     let failed = send_again(&letters, &carriers, patience(), &dead, clock.clone()).await;
     assert_eq!(failed.expect("kept"), 1);
     dead.forget_taken().expect("forgotten");
-    // The second message was refused again, so it was kept, with the new reason. Now Twilio accepts
-    // it.
+    // Twilio refused the second message again, so that message was kept as a dead letter with the
+    // new reason. This time Twilio accepts it.
     let letters = dead.take().expect("taken");
     assert_eq!(letters.len(), 1);
     assert_eq!(letters[0].notice.id, 2);

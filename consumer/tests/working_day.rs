@@ -1,5 +1,5 @@
-//! A working day of an ordinary server, judged by the built-in rules. They must report exactly what
-//! a person wants to be told, and nothing else.
+//! Simulates a working day of an ordinary server, and judges it by the built-in rules. The rules
+//! must report exactly what a person wants to be told, and nothing else.
 //!
 //! The machine has four CPUs and ten services. At night there are a backup and an upgrade, in the
 //! morning a deployment of all services. One service leaks memory until it is killed, one crashes

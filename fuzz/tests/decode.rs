@@ -1,5 +1,5 @@
-//! Checks that the decoders do not panic on any input, and that what they accept stays the same
-//! when it is encoded and decoded again.
+//! Checks two properties of the decoders. They do not panic on any input. And a decoded value stays
+//! the same when it is encoded and decoded again.
 //!
 //! `cargo test` runs the committed corpus (`tests/__fuzz__/…/corpus`) and a few seconds of random
 //! bytes on stable; `cargo bolero test commands` fuzzes with coverage.
@@ -10,8 +10,8 @@ use aklight_common::record::{BodyBuilder, Records};
 use aklight_common::topic::check_topic;
 use aklight_common::wire::{Command, Line, LineCutter, Reply};
 
-/// How long each target runs as a plain test: enough for some hundred thousand inputs, short
-/// enough to run with every change.
+/// How long each fuzz target runs as a plain test. This is long enough for a few hundred thousand
+/// inputs, and short enough to run after every change.
 const TEST_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum length of a line in bytes. Some lines of the corpus are longer, so that the tests
@@ -40,8 +40,8 @@ fn lines(stream: &[u8]) -> Vec<Line> {
     whole
 }
 
-/// Calls `check` for each line of a stream that is not too long. Then calls it for the first line,
-/// whatever its length, so that decoders are also tested with long lines.
+/// Calls `check` for each line of a stream, skipping lines that are too long. Then calls `check`
+/// for the first line, whatever its length, so that decoders are also tested with long lines.
 fn each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
     for line in lines(stream) {
         if let Line::Whole(line) = line {
@@ -83,11 +83,13 @@ fn bodies() {
         let read: Vec<_> = Records::new(bytes, 1_000).collect();
         assert!(read.iter().rev().skip(1).all(Result::is_ok), "an error is the last");
         let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        // The decoder accepts records whose timestamps decrease, but such records are never written.
+        // The decoder accepts records whose timestamps decrease. Such input is skipped here,
+        // because the encoder is never given such records.
         if !records.is_sorted_by_key(|record| record.time_us) {
             return;
         }
-        // Topic names that no broker accepts can be read too, but are never written.
+        // The decoder also accepts topic names that every broker refuses. Such input is skipped,
+        // because these names are never written.
         if records.iter().any(|record| check_topic(record.topic.as_bytes()).is_err()) {
             return;
         }

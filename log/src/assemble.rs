@@ -1,4 +1,5 @@
-//! Builds a working log, which is the shared state and the writer, from what recovery found on disk.
+//! Builds a working log from what recovery found on disk. A working log consists of the shared state and
+//! the writer.
 
 use std::io;
 use std::path::Path;
@@ -54,12 +55,12 @@ pub(crate) fn assemble(
     let size = open.summary().size;
     let is_dirty = synced < size;
     if report.lost_end.is_none() && end > hint.acknowledged {
-        // The file `committed` records where the log ends. It is synced only from time to time, so it may lag behind
-        // the last acknowledged entry. All entries that recovery found count as acknowledged from now on, so that a
-        // later loss is detected.
+        // The file `committed` records the last acknowledged entry. It is synced only from time to time, so it
+        // may be out of date. It is now set to the last entry that recovery found, so that a later loss of any
+        // of these entries is detected.
         hint.acknowledged = end;
-        // If the entries that recovery found are not synced yet, the file `committed`, which records where the log
-        // ends, need not be synced now either.
+        // The file `committed` records where the log ends. It is synced here only if the recovered entries are
+        // already synced. Otherwise its sync can wait too.
         let noted = hint_slots.write(&hint.encode());
         let noted = noted.and_then(|()| if is_dirty { Ok(()) } else { hint_slots.sync() });
         if let Err(error) = noted {

@@ -1,10 +1,11 @@
 //! Buffers into which segments are read. They are reused, and aligned so that copying into them is fast.
 //!
-//! Two things cost more than the reading itself. First, the system gives new memory to a process page by page and fills
-//! each page with zeros. So a few buffers are kept for all logs of the process. Second, on some processors a copy of
-//! some KiB runs at a fifth of its speed if the destination lies a little further within its page than the source does.
-//! A large `Vec` begins at such a position. So a buffer is aligned like the file: each byte has the same position
-//! within its page of memory as within its page of the file.
+//! The buffers avoid two costs, each of which is higher than that of the read itself. First, the system
+//! gives new memory to a process page by page and fills each page with zeros. So a few buffers are kept
+//! and shared by all logs of the process. Second, on some processors a copy of a few KiB runs at a fifth
+//! of its normal speed if the destination's offset within its page is slightly higher than the source's.
+//! A large `Vec` begins at such an offset. So a buffer is aligned like the file: each byte has the same
+//! offset within its memory page as within its file page.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,11 +13,12 @@ use parking_lot::Mutex;
 /// The size in bytes of a page of memory and of the file system's cache.
 const PAGE_BYTES: usize = 4096;
 
-/// The size in bytes of a buffer that is kept, which is enough for most reads. Larger buffers are freed after use.
+/// The size in bytes of a reusable buffer. This size is enough for most reads. A larger read gets a
+/// larger buffer, which is freed after use.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The maximum number of free buffers that are kept. It is about the number of simultaneous readers on a few
-/// processors.
+/// The maximum number of free buffers that are kept for reuse. This is about the number of readers that
+/// run at the same time on a machine with a few processors.
 const SPARE_MAX: usize = 2;
 
 static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
@@ -35,8 +37,8 @@ impl Buffer {
         let new = || vec![0; len.max(BUFFER_BYTES) + 2 * PAGE_BYTES];
         let memory = spare.unwrap_or_else(new);
         let page = memory.as_ptr().align_offset(PAGE_BYTES);
-        // An interpreter that runs the tests, such as Miri, may not know the address of the memory. Then any position
-        // is correct.
+        // An interpreter that runs the tests, such as Miri, may be unable to compute the alignment. The offset 0
+        // is then used, because the alignment affects only speed.
         let page = if page < PAGE_BYTES { page } else { 0 };
         Self { memory, start: page + (position % PAGE_BYTES as u64) as usize, len }
     }

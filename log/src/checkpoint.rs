@@ -1,5 +1,5 @@
-//! The checkpoint, which is the saved state of the state machine that applies the log's entries: one file, either
-//! complete or absent.
+//! Reads and writes the checkpoint. A state machine applies the log's entries, and the checkpoint is its saved state.
+//! The checkpoint is one file, which is either complete or absent.
 //!
 //! ```text
 //! checkpoint = "AKC1" crc32c index length bytes       4 + 4 + 8 + 8 bytes, then the state
@@ -46,7 +46,8 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
-    // The size of the file limits the allocation, because the length in the header may be damaged.
+    // The buffer's size is taken from the size of the file and not from the length in the header, because
+    // the header may be damaged.
     let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
     read_exact_at(&*file, &mut bytes, 0)?;
     let decoded = decode(&bytes);

@@ -1,4 +1,5 @@
-//! Compresses sealed segments (those to which nothing more is written), one for each call, while the log is in use.
+//! Compresses sealed segments while the log is in use. A segment is sealed when nothing more is written to it. Each
+//! call compresses one segment.
 //!
 //! ```text
 //! caller: check the segment ─▶ write and sync a compressed copy (….new) ─▶ check the copy
@@ -6,9 +7,9 @@
 //! ```
 //!
 //! A damaged segment is not compressed, because its bytes are evidence and a repair needs to know what surrounds the
-//! damage. A segment is replaced only after its compressed copy was read back batch by batch. If a segment could not be
-//! compressed, it is tried again when the log is next opened. If only disk space was missing, the segment is tried
-//! again as soon as there is enough.
+//! damage. A segment is replaced only after its compressed copy was read back batch by batch. If a segment could not
+//! be compressed, it is tried again when the log is next opened. But if the only cause was a lack of disk space, the
+//! segment is tried again as soon as there is enough space.
 //!
 //! Compression must still be possible when the disk is full. So the size of the compressed segment is estimated, and
 //! only that much space must be free. To keep this space free, the log refuses new records before the disk is full
@@ -118,8 +119,8 @@ impl Shared {
     /// segment is damaged.
     fn will_come_to(&self, segment: &Segment) -> io::Result<Option<u64>> {
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-        // The list of known damage is checked here, because reading the segment would not reveal that entries are
-        // missing between its end and the next segment.
+        // The list of known damage must be checked, because some damage cannot be found by reading the segment:
+        // entries may be missing between this segment and the next one.
         if !segment.damages.lock().is_empty() {
             return Ok(None);
         }
@@ -150,7 +151,8 @@ impl Shared {
         let summary = segment.summary();
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
         if let Some(broken) = first_broken(&**file, summary)? {
-            // Reading the entry reports the damage and records it for all readers.
+            // The result is ignored. The entry is read only because a read reports the damage and records it for all
+            // readers.
             let _ = self.read_indexes(broken, broken.next(), 0);
             return Ok(None);
         }

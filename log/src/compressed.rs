@@ -18,10 +18,10 @@
 //!          8  bytes of the segment    4  blocks    4  codec: 1, lz4
 //! ```
 //!
-//! A block has no checksum, because every batch has its own. A block that cannot be decoded completely reads as zeros
-//! after the decoded bytes, and its readers treat this as any other damage. If the header at one end is damaged, the
-//! one at the other end is used. If a position in the table is wrong, the block is found from the end of the block
-//! before it.
+//! A block has no checksum, because every batch has its own. If a block can be decoded only in part, the rest of the
+//! block reads as zeros, and readers treat this like any other damage. If the header at one end of the file is
+//! damaged, the header at the other end is used. If a position in the table is wrong, the block is found from the end
+//! of the block before it.
 
 pub(crate) mod write;
 
@@ -38,7 +38,8 @@ use crate::format::MAGIC as BATCH_MAGIC;
 /// one or two blocks that hold it (docs/scaling.md).
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The maximum number of blocks that one call decodes. Most read requests have about the size of that many blocks.
+/// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a
+/// typical read request.
 const BLOCKS_AT_ONCE: u64 = 16;
 
 /// The magic number. A single flipped bit cannot turn it into the magic number of a batch.
@@ -155,8 +156,9 @@ impl CompressedFile {
         usize::try_from(left).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
     }
 
-    /// Returns where the blocks begin according to the table in the file, and where the last of them ends. Empty if the
-    /// table cannot be found.
+    /// Returns the file positions of `blocks` consecutive blocks, starting with block number `from`,
+    /// followed by the position where the last of them ends. The positions come from the file's table of
+    /// blocks. The result is empty if the table cannot be found.
     fn places(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
         let Some(table_at) = self.table_at else { return Ok(Vec::new()) };
         let has_next = from + blocks < u64::from(self.blocks);
@@ -168,8 +170,8 @@ impl CompressedFile {
         Ok(places.chain((!has_next).then_some(self.blocks_end)).collect())
     }
 
-    /// Returns the stored (compressed) size of the block with the number `block`, which is expected at the file
-    /// position `place`. Returns `None` if that block does not begin there.
+    /// Returns the stored (compressed) size of block number `block`. The block is expected at the file
+    /// position `place`. Returns `None` if it does not begin there.
     fn stored_at(&self, place: u64, block: u64) -> io::Result<Option<usize>> {
         let room = self.blocks_end.checked_sub(place.saturating_add(BLOCK_HEAD_BYTES as u64));
         let Some(room) = room else { return Ok(None) };

@@ -1,9 +1,9 @@
-//! Handles damaged bytes in a segment: copies them to a file, reports them, and finds where the log goes on.
+//! Handles damaged bytes in a segment: copies them to a file, reports them, and finds where the log continues.
 //!
 //! Nothing is repaired here. A copy of the damaged bytes is written next to the segment as
-//! `<segment>.damaged-<position>` (and a number, if an earlier damage has that name), because retention will remove the
-//! segment one day. A read of damaged entries returns an error that says where the damage begins, where the log goes on
-//! and where the copy is.
+//! `<segment>.damaged-<position>`, because retention will remove the segment one day. If an earlier copy has that
+//! name, a number is appended. A read of damaged entries returns an error that says where the damage begins, where
+//! the log continues and where the copy is.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use crate::scan::{Next, next_good, read_rest};
 /// repaired and then damaged again.
 const COPIES_MAX: u32 = 100;
 
-/// Copies a stretch of a segment to a file next to it and returns the path of the copy. If that fails, it returns the
-/// path of the segment, because the bytes are still there.
+/// Copies a range of a segment to a file in the same folder, and returns the path of the copy. If
+/// copying fails, returns the path of the segment, because the bytes are still there.
 pub(crate) fn set_aside(
     disk: &dyn Disk,
     segment: &Path,
@@ -52,7 +52,7 @@ fn copy(
         });
         let aside = PathBuf::from(aside);
         match read_whole(disk, &aside)? {
-            // An earlier opening of the log made this copy.
+            // The same bytes were already copied when the log was opened earlier.
             Some(there) if there == damaged => return Ok(aside),
             Some(_) => continue,
             None => {}

@@ -27,7 +27,8 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    /// The file that holds Raft's vote or the last purged entry is missing, or both copies in it are damaged.
+    /// A required file is missing, or both copies of the value in it are damaged. The file is the one that
+    /// holds Raft's vote or the one that names the last purged entry.
     #[error("both copies in {} are damaged, so this log may not vote or append any more; \
              restore the file from a backup, or move the folder away and start the broker without it", path.display())]
     SlotsDamaged {

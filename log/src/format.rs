@@ -1,4 +1,4 @@
-//! The batch, which is the unit that is appended, checked, replicated and read, and its format on disk.
+//! Batches and their format on disk. A batch is the unit that is appended, checked, replicated and read.
 //!
 //! A segment file is a sequence of batches without padding. Each batch has a header of 64 bytes and a body. All numbers
 //! are little-endian:
@@ -21,10 +21,11 @@
 //! 56  8  last time    microseconds since the Unix epoch
 //! ```
 //!
-//! Recovery uses `unsynced` as evidence. A valid batch proves that everything before its unsynced bytes had reached the
-//! disk. So invalid data *before* the unsynced bytes is damage to entries that may have been acknowledged. Invalid data
-//! within the unsynced bytes can come from a write that a power loss interrupted. After the last batch, the file may
-//! continue with zeros, because space is preallocated. So a header of zeros means that the log ends.
+//! Recovery uses the field `unsynced` to tell damage from an interrupted write. A valid batch proves that all bytes
+//! before it had reached the disk, except for the last `unsynced` bytes. So invalid data *before* the unsynced bytes
+//! is damage to entries that may have been acknowledged. Invalid data within the unsynced bytes can come from a write
+//! that a power loss interrupted. After the last batch, the file may continue with zeros, because space is
+//! preallocated. So a header of zeros means that the log ends.
 //!
 //! The body of a batch of records is described in `aklight_common::record`. Other bodies are not interpreted here, and
 //! damaged batches are not repaired. A sealed segment may be compressed as a whole (see `compressed`); its readers
@@ -37,8 +38,9 @@ use bytes::Bytes;
 /// The length of a batch's header in bytes.
 pub const HEADER_BYTES: usize = 64;
 
-/// The maximum length of a batch's body in bytes: 32 times the default maximum length of a line. It limits how much
-/// memory a reader allocates for a body before the header's checksum can be verified.
+/// The maximum length of a batch's body in bytes. This is 32 times the default maximum length of a
+/// protocol line. A reader must allocate memory for the body before it can verify the checksum, so this
+/// constant limits what a damaged header can make it allocate.
 pub const BODY_BYTES_MAX: usize = 32 << 20;
 
 /// The magic number at the start of every batch.
@@ -55,7 +57,7 @@ const CRC_FROM: usize = 8;
 pub enum BatchKind {
     /// No content: the entry with which a leader begins its term.
     Blank = 0,
-    /// Records; the only kind that takes offsets.
+    /// The body holds records. This is the only kind of batch that uses up offsets.
     Records = 1,
     /// The members of the cluster.
     Membership = 2,
@@ -86,7 +88,8 @@ pub struct BatchHeader {
     pub term: Term,
     /// The kind of the body.
     pub kind: BatchKind,
-    /// The offset of the first record; if there is none, of the next record to come.
+    /// The offset of the batch's first record. If the batch has no records, this is the offset that the next
+    /// record in the log will get.
     pub base_offset: Offset,
     /// The number of offsets that the batch takes.
     pub records: u32,
@@ -136,7 +139,8 @@ impl Batch {
             records: body.records,
             first_time_us: body.first_time_us,
             last_time_us: body.last_time_us,
-            // The log refuses a body whose length does not fit.
+            // If the length does not fit into 32 bits, the maximum is stored instead. The log refuses to append such
+            // a body anyway.
             body_len: u32::try_from(body.bytes.len()).unwrap_or(u32::MAX),
         };
         Self { header, body: body.bytes }
@@ -154,7 +158,7 @@ impl Batch {
         StoredRecords::new(self.stored(), self.header.first_time_us)
     }
 
-    /// Returns the body with the values of the header that describe it.
+    /// Returns the body, together with the header fields that describe the body.
     #[must_use]
     pub fn body(&self) -> Body {
         let BatchHeader { records, first_time_us, last_time_us, .. } = self.header;

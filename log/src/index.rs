@@ -1,12 +1,12 @@
 //! A segment's index: finds the block that holds an entry, an offset, a time or a topic.
 //!
-//! The index divides a segment into blocks of at least [`BLOCK_BYTES`]. A block begins with the first batch that starts
-//! that far after the start of the previous block. For each block, the index stores its position, its first entry and
-//! offset, and the latest timestamp from the start of the segment to the end of the block. For each topic, it stores
-//! the number of records and the blocks that hold them. A search ends by reading through one block.
+//! The index divides a segment into blocks of at least [`BLOCK_BYTES`]. When a block has reached that size, the next
+//! batch begins a new block. For each block, the index stores its position, its first entry and offset, and the
+//! latest timestamp from the start of the segment to the end of the block. For each topic, it stores the number of
+//! records and the blocks that hold them. A search ends by reading through one block.
 //!
-//! A batch whose body has parts (see `common::record`) has a block for each part, with a checksum of its own. So a part
-//! can be read and checked without the rest of its batch.
+//! The body of a large batch is divided into parts (see `common::record`). Each part gets its own block and its own
+//! checksum. So a part can be read and checked without the rest of its batch.
 //!
 //! After the writer thread has written a batch to the open segment (the last one), it adds the batch to the index of
 //! that segment. When the segment is full, the index is saved next to it as a sidecar file, `….index`, with its own
@@ -18,7 +18,7 @@
 //! payload = version summary blocks topics damages
 //! ```
 //!
-//! Version 2 has parts. A sidecar without parts has version 1.
+//! A sidecar has version 2 if it describes parts of batches, and version 1 otherwise.
 //!
 //! Invariant: the index covers exactly the bytes of the segment below `summary.size`, except damage. Single records and
 //! keys are not indexed.
@@ -38,12 +38,13 @@ use crate::varint::Varints;
 pub(crate) use part::Part;
 use topics::{Postings, Topics};
 
-/// The minimum length of a block in bytes. Reading through a block of this size costs one read of the disk, and its
-/// entry in the index takes a thousandth of its size.
+/// The minimum length of a block in bytes. A block of this size can be scanned with one disk read, and
+/// the block is a thousand times larger than its entry in the index.
 pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
 
-/// The maximum time, in microseconds, that a gap between the timestamps of two records adds to the age of the earlier
-/// records. A longer gap may come from a wrong clock, and a wrong clock must not make retention remove records.
+/// The limit, in microseconds, on how much a gap between two records' timestamps counts toward the age
+/// of the earlier records. A longer gap may come from a wrong clock, and a wrong clock must not make
+/// retention remove records.
 pub(crate) const PAUSE_US_MAX: u64 = 10 * 60 * 1_000_000;
 
 const MAGIC: [u8; 4] = *b"AKI1";
@@ -57,7 +58,7 @@ const SIDECAR_HEADER_BYTES: usize = 8;
 /// because real topics are never empty. Every search matches it.
 const UNKNOWN_TOPIC: &str = "";
 
-/// The key figures of a segment.
+/// A summary of a segment: its range of entries and offsets, its size and its timestamps.
 ///
 /// Invariants: `first_index ≤ next_index`, `base_offset ≤ end_offset`, `last_position ≤ size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,12 +77,13 @@ pub(crate) struct Summary {
     pub time_us_max: u64,
     /// The approximate time of the first record; 0 if there is none.
     pub begins_us: u64,
-    /// The time from the first to the last record, in which no pause counts for more than [`PAUSE_US_MAX`].
+    /// The time from the first record to the last record. Each gap between two records counts as at most
+    /// [`PAUSE_US_MAX`].
     pub lasted_us: u64,
 }
 
 impl Summary {
-    /// Updates the times of the segment with the time of the records that are added next.
+    /// Updates the segment's time fields for new records whose timestamp is `time_us`.
     fn pass(&mut self, time_us: u64) {
         if self.begins_us == 0 {
             self.begins_us = time_us;
@@ -104,7 +106,7 @@ pub(crate) struct Block {
     pub position: u64,
     pub index: RaftIndex,
     pub base_offset: Offset,
-    /// The latest time of a record from the segment's start to the block's end.
+    /// The latest timestamp of any record between the start of the segment and the end of this block.
     pub time_us_max: u64,
     /// The part of a batch that makes up the block; `None` if the block holds whole batches.
     pub part: Option<Part>,
@@ -199,13 +201,13 @@ impl SegmentIndex {
         });
     }
 
-    /// Counts a batch's records by topic, for the last block of the index. If the batch has parts, that block stands
-    /// for the first part, and a new block is added for each further part.
+    /// Counts a batch's records by topic, and assigns them to the last block of the index. If the batch has
+    /// parts, only the first part is assigned to that block, and each further part gets a new block.
     fn add_topics(&mut self, position: u64, batch: &Batch) {
         let base = batch.header.base_offset.0;
         let body_at = position + HEADER_BYTES as u64;
         let mut block = self.blocks.len() - 1;
-        // A batch that does not begin a block gets no blocks for its parts, even if its body has parts.
+        // The parts of a batch get their own blocks only if the batch is the first one in its block.
         let may_have_parts = self.blocks[block].position == position;
         // The start of the current part: its position in the body, and the number of its first record.
         let mut part = (0, 0);
@@ -257,8 +259,8 @@ impl SegmentIndex {
         self.damages.push(damage);
     }
 
-    /// Returns the index with full paths in its reports of damage. The file of the index (the sidecar) stores only file
-    /// names.
+    /// Prepends `dir` to the file names in the index's damage reports, and returns the index. This is needed
+    /// because the index file (the sidecar) stores only file names, not full paths.
     pub(crate) fn within(mut self, dir: &Path) -> Self {
         self.damages = self.damages.into_iter().map(|damage| damage.within(dir)).collect();
         self
@@ -299,10 +301,11 @@ impl SegmentIndex {
         self.blocks.partition_point(|block| block.base_offset <= offset).saturating_sub(1)
     }
 
-    /// Returns the offset, at least `from`, where a reader should continue to find records of the wanted topics. The
-    /// records between `from` and that offset have other topics. The record at that offset may have another topic too,
-    /// because the index only knows which blocks hold a topic. The reader also stops at damage. Returns `None` if this
-    /// segment has no wanted records and no damage from `from` on.
+    /// Returns the offset at which a reader should continue in order to find records of the wanted topics.
+    /// The result is at least `from`, and only records of other topics are skipped. The record at the
+    /// returned offset may have another topic too, because the index only knows which blocks hold a topic.
+    /// Damage is never skipped. Returns `None` if this segment has neither wanted records nor damage at or
+    /// after `from`.
     pub(crate) fn next_with_topics(
         &self,
         from: Offset,
@@ -362,8 +365,9 @@ impl SegmentIndex {
         self.beginning(blocks.get(place).copied(), from)
     }
 
-    /// Returns the offset where a block or a damaged stretch begins, whichever comes first, but at least `from`. Damage
-    /// has no topic, but the reader must learn that records are missing there.
+    /// Returns the first offset of `block` or of the next damaged range, whichever is lower. The result is
+    /// at least `from`. Damage is included although it has no topic, because the reader must learn that
+    /// records are missing there.
     fn beginning(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
         let block = block.and_then(|block| self.blocks.get(block));
         let ahead = self.damages.iter().filter(|damage| damage.resume > from);

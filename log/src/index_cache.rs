@@ -17,8 +17,8 @@ use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
 use crate::segment::Segment;
 use crate::sidecar;
 
-/// The maximum number of indexes in the cache. They take about 10 MiB, with segments of 64 MiB and indexes of a
-/// hundredth of that.
+/// The maximum number of indexes in the cache. A full cache takes about 10 MiB, because a segment has 64
+/// MiB and its index is about a hundredth of that size.
 const INDEXES_MAX: usize = 16;
 
 /// The most recently used indexes.

@@ -25,10 +25,10 @@
 //! To read the code, begin with the module of [`BatchHeader`] for the format. Then read `state` for the shared state,
 //! `writer` for how batches get to disk and `recovery` for how the log is opened again.
 //!
-//! After a crash, an acknowledged entry still exists (as far as the option [`Fsync`] guarantees it), or its loss is
-//! reported. Offsets have no gaps except those of reported damage. No offset is assigned twice unless a truncation
-//! removed it. Lost entries can be restored from a copy ([`mend()`]). Raft itself and the meaning of records are not
-//! part of this crate.
+//! An acknowledged entry survives a crash, as far as the option [`Fsync`] guarantees it. If the entry is lost
+//! nevertheless, the loss is reported. Offsets have no gaps, except where damage was reported. No offset is assigned
+//! twice unless a truncation removed it. Lost entries can be restored from a copy ([`mend()`]). Raft itself and the
+//! meaning of records are not part of this crate.
 
 mod assemble;
 mod buffer;

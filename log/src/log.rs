@@ -1,9 +1,9 @@
 //! The handle of a log, with the operations that callers use.
 //!
 //! An append checks its batches, assigns their offsets and positions, makes them readable in memory (the tail), and
-//! queues them for the writer. Meanwhile it holds one lock (`submit`). So operations enter the queue in the order in
-//! which they changed the state. They are answered in that order too, except those that wait for a sync in the
-//! background. Reading does not take this lock: see `read`.
+//! queues them for the writer. The append holds one lock (`submit`) during all these steps. So operations enter the
+//! queue in the order in which they changed the state. They are answered in that order too, except those that wait
+//! for a sync in the background. Reading does not take this lock: see `read`.
 //!
 //! ```text
 //! Log ─(clones)─ Inner ── submit ── queue ──▶ writer, run by a thread or by the owner
@@ -87,10 +87,10 @@ impl Log {
         Ok((Self::new(shared, queue, runner), report))
     }
 
-    /// Opens a log that has no writer thread. The caller runs the writer through the [`Driver`], and `wake` is called
-    /// when there is work for the writer. A call that would have to wait (for a truncation, a purge past the end, a
-    /// checkpoint, the closing of the log, or room in the queue) runs the writer itself. This is for simulations, where
-    /// everything runs in one thread.
+    /// Opens a log that has no writer thread. The caller runs the writer through the [`Driver`], and `wake`
+    /// is called when there is work for the writer. Calls that would otherwise wait for the writer run it
+    /// themselves. These are truncations, purges past the end, checkpoints, closing the log, and calls that
+    /// find the queue full. This mode is for simulations, where everything runs in one thread.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -114,9 +114,10 @@ impl Log {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Appends batches and assigns them the next offsets. They can be read when the call returns. `done` is called when
-    /// they are as durable as the options require. The call waits while the queue is full. If the log has no writer
-    /// thread, the call does not wait, but runs the writer itself until the queue has room.
+    /// Appends batches and assigns them the next offsets. They can be read when the call returns. `done` is
+    /// called when they are as durable as the options require. If the queue is full, the call waits for
+    /// room, unless the log has no writer thread. In that case the call runs the writer itself until the
+    /// queue has room.
     ///
     /// # Errors
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
@@ -193,7 +194,8 @@ impl Log {
             std::mem::replace(&mut committed.is_new, true)
         };
         if !was_new && let Some(wake) = self.inner.runner.do_at_once(Op::Wake) {
-            // If the queue is full, the writer is busy, and will find the new committed position by itself.
+            // A failure to send is ignored. If the queue is full, the writer is already awake and will see the new
+            // committed position anyway.
             let _ = self.inner.queue.try_send(wake);
             self.inner.runner.attend();
         }
@@ -205,8 +207,9 @@ impl Log {
         self.inner.shared.committed.lock().bytes.clone()
     }
 
-    /// Saves the state machine's checkpoint as of an entry, durably, and replaces the previous one. The log's entries
-    /// are made durable first, so a checkpoint is never ahead of the log.
+    /// Durably saves the state machine's checkpoint, which replaces the previous checkpoint. `index` is the
+    /// last entry that the checkpoint includes. The log's entries are made durable first, so a checkpoint is
+    /// never ahead of the log.
     ///
     /// # Errors
     /// Returns the file system's error. The previous checkpoint then remains.
@@ -246,9 +249,10 @@ impl Log {
         self.purge_with(upto, None, None, done);
     }
 
-    /// Like `purge`, but the entry may be past the log's end (when a snapshot replaces the entries). The log is then
-    /// empty, and its next record gets `end_offset`, which is required in this case. If the log holds the entry,
-    /// `end_offset` is optional. If it is given, it must be the offset after that entry, or nothing is purged.
+    /// Like `purge`, but `upto` may be past the log's end, as happens when a snapshot replaces the entries.
+    /// In that case `end_offset` is required: the log becomes empty, and its next record gets this offset.
+    /// If the log holds the entry `upto`, `end_offset` is optional. But if it is given and differs from the
+    /// offset after that entry, nothing is purged.
     pub fn purge_to(&self, term: Term, upto: RaftIndex, end_offset: Option<Offset>, done: Done) {
         self.purge_with(upto, Some(term), end_offset, done);
     }
@@ -282,14 +286,14 @@ impl Log {
         self.attend(queued);
     }
 
-    /// Whether a read found damage that was not found when the log was opened. The damage will be reported when the
+    /// Whether a read has found new damage since the log was opened. The damage will be reported when the
     /// log is opened again.
     #[must_use]
     pub fn has_found_damage(&self) -> bool {
         self.inner.shared.found_damage.load(Ordering::Relaxed)
     }
 
-    /// Returns the last damaged range that is known in the segments that the log still has.
+    /// Returns the last known damaged range. Damage in segments that were removed does not count.
     #[must_use]
     pub fn last_damage(&self) -> Option<Damage> {
         let state = self.inner.shared.state.read();
@@ -335,9 +339,9 @@ impl Log {
         self.inner.shared.read_indexes(from, to, bytes_max)
     }
 
-    /// Reads only the part of a large batch that holds the offset `at`, if that part ends at or before `to`. This is
-    /// for callers that look for a few records among many. Returns `None` if there is no such part or it cannot be
-    /// read. The caller then reads the whole batch.
+    /// Reads one part of a large batch: the part that holds the offset `at`. The part must end at or before
+    /// the offset `to`. This is for callers that look for a few records among many. Returns `None` if there
+    /// is no such part or it cannot be read. The caller then reads the whole batch.
     #[must_use]
     pub fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         self.inner.shared.read_part(at, to)
@@ -384,9 +388,9 @@ impl Log {
         self.inner.shared.times()
     }
 
-    /// Returns the offset of the first record at or after `from` that is not older than `time_us`, or the log's end
-    /// if all are older. Timestamps are in order only within a range that [`Self::times`] returns, so search each
-    /// range separately.
+    /// Finds the first record at or after the offset `from` whose timestamp is at least `time_us`. Returns
+    /// the record's offset, or the log's end if there is no such record. Timestamps are in order only within
+    /// each range that [`Self::times`] returns, so search each range separately.
     #[must_use]
     pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
         self.inner.shared.offset_at_time(from, time_us)
@@ -464,8 +468,8 @@ impl Log {
         if closed { Err(op) } else { self.inner.queue.send(op).map_err(|refused| refused.0) }
     }
 
-    /// Lets the log process a queued operation, or answers with an error if it was not queued. The caller holds no
-    /// lock.
+    /// Finishes the submission of an operation. If the operation was queued, lets the writer process it.
+    /// Otherwise answers the operation with an error. The caller must hold no lock.
     fn attend(&self, queued: Result<(), Op>) {
         match queued {
             Ok(()) => self.inner.runner.attend(),

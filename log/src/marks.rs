@@ -1,14 +1,14 @@
-//! Small values that the log keeps outside its segments: the last purged entry (the purge mark), and how far the log
-//! was acknowledged and committed (the hint).
+//! Two small values that the log keeps outside its segments. The purge mark names the last purged entry. The hint, in
+//! the file `committed`, says how far the log was acknowledged and committed.
 //!
-//! Each is stored in a file of two slots (see `slots`), as little-endian numbers after a byte that says whether there
-//! is a value.
+//! Each value has its own file with two slots (see `slots`). One byte says whether there is a value, and
+//! little-endian numbers follow.
 //!
 //! The *hint* is written often, but rarely synced. It holds the caller's own bytes (how far the caller had committed)
-//! and the last entry that the log had acknowledged. The hint names an entry only once that entry is as durable as the
-//! options require. So if it names a later entry than the segments hold, acknowledged entries were lost. If it does
-//! not, entries may still have been lost, because the hint may be out of date. An opening that finds a loss first makes
-//! the hint durable, because the hint may be the only proof of the loss.
+//! and the last entry that the log had acknowledged. The hint names an entry only once that entry is as durable as
+//! the options require. So if the hint names a later entry than the segments hold, acknowledged entries were lost.
+//! But the hint does not reveal every loss, because it may be out of date. When recovery finds a loss, it syncs the
+//! hint before anything else, because the hint may be the only proof of the loss.
 
 use aklight_common::{Offset, RaftIndex, Term};
 

@@ -1,32 +1,34 @@
 //! Restores entries that a log has lost, from a copy on another broker.
 //!
-//! Opening a log never repairs it: the log skips what cannot be read and reports it. That is right for a single broker.
-//! A broker with peers asks a peer for the entries of each hole and calls [`mend`] on the closed log. The next opening
-//! then finds no missing entries.
+//! Opening a log never repairs it: the log skips what cannot be read and reports it. That is right for a single
+//! broker. A broker with peers asks a peer for the entries of each hole and calls [`mend`] on the closed log. A hole
+//! is a range of missing entries. When the log is next opened, no entries are missing.
 //!
-//! How it works: the log is recovered as in an opening, but without trusting any index file (sidecar), so that every
-//! hole is found. The given entries must fill holes exactly and match the entries before and after them (see [`fit`]).
-//! Then each segment with a hole is written to a new file next to it, with the entries where the hole was. A hole
-//! between two segments is filled at the end of the first one. A hole before all segments gets a segment of its own.
+//! How it works: the log is recovered as when it is opened, but without trusting any index file (sidecar), so that
+//! every hole is found. The given entries must fill holes exactly and match the entries before and after them (see
+//! [`fit`]). Then each segment with a hole is written to a new file next to it, with the entries where the hole was.
+//! A hole between two segments is filled at the end of the first one. A hole before all segments gets a segment of
+//! its own.
 //!
 //! ```text
 //! check the entries ─▶ write and sync the new files ─▶ remove segments of replaced entries (see below)
 //!     ─▶ remove index files that no longer match ─▶ rename the new files ─▶ sync the folder
 //! ```
 //!
-//! The log is not changed before all new files are written and synced. A crash leaves each hole either as it was or
-//! mended, because a segment changes only by the rename. The index files are removed before the rename, so that none
-//! describes a file that it was not made for. The copies of damaged bytes stay as evidence.
+//! The log is not changed before all new files are written and synced. After a crash, each hole is either unchanged
+//! or completely filled, because a segment changes only by the rename. The index files are removed before the rename,
+//! so that an old index is never used with a new segment file. The copies of damaged bytes stay as evidence.
 //!
 //! **Replaced entries**: this log may hold entries that were never committed, and that a later leader replaced while
 //! this broker was away. If such entries are before or after a hole, they and everything after them are removed. Raft
 //! would do the same when that leader sends its own entries. The log then ends with the given entries. If a crash
-//! interrupts the removal, more entries are missing at the log's end. They are then restored as a lost end.
+//! interrupts the removal, more entries are missing at the log's end. They are then restored like any other entries
+//! that are lost at the end (see below).
 //!
 //! **The end of the log** may be a hole too: entries that this log acknowledged, but that are no longer in its files
-//! ([`OpenReport::lost_end`](crate::OpenReport::lost_end)). A leader of a later term may have replaced them since. So a
-//! hole at the end can be filled by any entries that make the log at least as up to date, in Raft's sense (term, then
-//! entry), as the acknowledged end. After that, this broker may vote again.
+//! ([`OpenReport::lost_end`](crate::OpenReport::lost_end)). A leader of a later term may have replaced them since. So
+//! a hole at the end can be filled by any entries that make the log at least as up to date as the acknowledged end.
+//! As in Raft, the terms are compared first, and then the indexes. After that, this broker may vote again.
 //!
 //! **Damaged bytes between two consecutive entries** are a hole without missing entries. They are removed even if no
 //! entries are given.
@@ -59,11 +61,11 @@ use patch::{Insert, Written};
 /// given for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MendReport {
-    /// The damaged ranges that can be read again, and the damaged ranges that were removed because they came after
-    /// the [`replaced`](Self::replaced) entry.
+    /// The damaged ranges that no longer exist. Each was either filled with entries, or removed because it
+    /// came after the [`replaced`](Self::replaced) entry.
     pub mended: Vec<Damage>,
-    /// The first readable entry that was removed, with everything after it. It was never committed, and other entries
-    /// have replaced it since.
+    /// The first readable entry that the repair removed. All later entries were removed with it. The entry
+    /// was never committed, and a later leader has replaced it.
     pub replaced: Option<RaftIndex>,
     /// The damaged or missing ranges that remain. If no entries were given, these are all ranges that the log lacks.
     pub left: Vec<Damage>,
@@ -90,10 +92,11 @@ pub enum MendError {
         #[source]
         source: io::Error,
     },
-    /// The log does not lack the entries that were given for the repair.
+    /// The entries that were given for the repair are not missing from the log.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
-    /// The first given entry differs from the log's own, so it is unknown up to which entry the two logs are the same.
+    /// The first given entry differs from the log's own entry with that index. So the last entry that both
+    /// logs have in common is unknown.
     #[error("entry {0} differs from the entry in the log: give the entries before it too")]
     Differs(RaftIndex),
     /// The given entries leave a part of a hole open, or extend past its end.
@@ -231,8 +234,8 @@ impl Mending<'_> {
         self.put_in_place(&written, gone)
     }
 
-    /// Decides which file the entries go into. Also returns the number of existing segments up to that position in
-    /// the log.
+    /// Decides which segment file the entries go into, and at which position. Also returns the number of
+    /// existing segments that begin before or contain that position.
     fn place<'b>(&self, fit: &'b Fit<'_>) -> Result<(Insert<'b>, usize), MendError> {
         let damage = &fit.damage;
         let segments = &self.found.segments;
@@ -243,8 +246,8 @@ impl Mending<'_> {
             Some(at) => return Ok((Insert::within(&segments[at], fit), at + 1)),
             None => 0,
         };
-        // The entries get a new segment, unless the next segment stays and already has the name that the new one would
-        // get. In that case they are inserted into the next segment.
+        // The entries normally get a new segment. But if the next segment is kept and already has the name that
+        // the new segment would get, the entries are inserted into the next segment instead.
         let last = before.checked_sub(1).map(|at| segments[at].name);
         let name = SegmentName::after(last, damage.from, damage.from_index);
         if fit.ends || segments.get(before).is_none_or(|next| name < next.name) {
@@ -300,13 +303,14 @@ impl Mending<'_> {
     }
 }
 
-/// Whether a hole begins before everything that its segment holds.
+/// Whether a hole begins before the first entry or the first offset of its segment.
 fn is_in_front(segment: &Segment, damage: &Damage) -> bool {
     damage.bytes == 0
         && (segment.first_index() > damage.from_index || segment.name.offset > damage.from)
 }
 
-/// Whether the segment ends before the first entry of its hole, because the entries between the two were purged.
+/// Whether the hole is after the end of the segment but not adjacent to it. This happens if the entries
+/// between the two were purged.
 fn is_behind_end(segment: &Segment, damage: &Damage) -> bool {
     let summary = segment.summary();
     damage.position >= summary.size && summary.next_index != damage.from_index

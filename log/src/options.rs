@@ -7,8 +7,8 @@ use std::time::Duration;
 pub enum Fsync {
     /// Batches are synced before they are acknowledged. They survive a power loss.
     Always,
-    /// The given duration is the maximum interval between two syncs. Batches are acknowledged once they are written.
-    /// They survive a crash of the process.
+    /// Batches are acknowledged once they are written, so they survive a crash of the process. They are
+    /// synced later: the given duration is the maximum interval between two syncs.
     Interval(Duration),
     /// The log syncs only when a segment is full, at a checkpoint, a truncation or a purge, and when the log is closed.
     /// Batches are acknowledged once they are written.
@@ -21,28 +21,30 @@ pub struct LogOptions {
     /// The maximum length of a segment in bytes. A segment that would grow past it is closed, and the next one is
     /// begun. A single batch may be longer.
     pub segment_bytes: u64,
-    /// The size in bytes of the steps in which disk space is preallocated, so that a sync need not record a new file
-    /// length each time. 0 turns this off.
+    /// The number of bytes of disk space that are preallocated at a time. Preallocation saves most syncs
+    /// from having to record a new file length. The value 0 turns preallocation off.
     pub preallocate_bytes: u64,
     /// When to sync.
     pub fsync: Fsync,
     /// The maximum number of operations that wait for the writer thread. When the queue is full, the next caller waits.
     pub queue_ops_max: usize,
-    /// How many bytes of recent batches are kept in memory for readers. Batches that are not yet written are kept in
-    /// addition.
+    /// How many bytes of recent batches are kept in memory for readers. Batches that are not yet written
+    /// always stay in memory, even beyond this limit.
     pub tail_cache_bytes: usize,
-    /// The free space in bytes that [`Log::check_room`](crate::Log::check_room) leaves for metadata, votes,
-    /// checkpoints, and the compression of a segment, which frees space.
+    /// The free space in bytes that [`Log::check_room`](crate::Log::check_room) keeps in reserve. The
+    /// reserve is for metadata, votes, checkpoints and compression. Compressing a segment needs extra space
+    /// before it frees any.
     pub reserve_bytes: u64,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
         Self {
-            // Sixteen segments per gibibyte. Retention deletes whole segments, so they must not be too large, and there
-            // must not be too many files.
+            // This size gives sixteen segments per gibibyte. Larger segments would make retention too coarse,
+            // because it deletes whole segments. Smaller segments would result in too many files.
             segment_bytes: 64 << 20,
-            // The file's length changes once in 4 MiB instead of at every sync, and an idle log wastes little space.
+            // With this step, the file's length changes only once per 4 MiB instead of at every sync. The step is
+            // small enough that an idle log wastes little space.
             preallocate_bytes: 4 << 20,
             fsync: Fsync::Always,
             // The writer takes at most a few hundred operations at once. A queue for twice as many keeps the writer

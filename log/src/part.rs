@@ -26,8 +26,8 @@ pub struct StoredPart {
 }
 
 impl StoredPart {
-    /// Returns the records in order. Their times are relative to the time of the batch, which is not part of the bytes
-    /// read.
+    /// Returns the records in order. Their timestamps are relative to the batch's timestamp, which is not
+    /// stored in the part.
     #[must_use]
     pub fn stored_records<T: Copy>(&self) -> StoredRecords<'_, T> {
         StoredRecords::new(&self.bytes, 0)

@@ -71,16 +71,17 @@ struct Batches {
 }
 
 impl Batches {
-    /// Returns whether the next batch does not fit into the answer. This is checked before the batch is read, because
-    /// reading a batch in vain costs as much as reading one that is returned. If the length of the batch's body is not
-    /// known, an answer that is more than half full counts as full.
+    /// Returns whether the next batch would exceed the size limit of the result. This is checked before the
+    /// batch is read, so that no time is spent on reading a batch that is not returned. If the length of the
+    /// batch's body is unknown, the function returns true when the result is more than half full.
     fn is_full_for(&self, body_len: Option<usize>) -> bool {
         let (bytes, bytes_max) = (self.bytes, self.limit.bytes_max);
         !self.batches.is_empty()
             && body_len.map_or(bytes > bytes_max / 2, |len| bytes + len > bytes_max)
     }
 
-    /// Adds a batch to the answer. Returns `false` if the answer is already complete and the batch is not part of it.
+    /// Adds a batch to the result of the read. Returns `false`, without adding the batch, if the result is
+    /// already complete.
     fn take(&mut self, batch: &Batch) -> bool {
         let header = &batch.header;
         if header.index >= self.limit.to_index || header.end_offset() > self.limit.to_offset {
@@ -199,8 +200,8 @@ impl Shared {
         }
     }
 
-    /// Stores the offsets of the entries that were read, because a caller that reads entries asks for their offsets
-    /// next.
+    /// Caches the offsets of the entries that were read, because callers usually ask for these offsets right
+    /// after the read.
     fn remember(&self, batches: &[Batch]) {
         let pairs = batches.iter().map(|batch| (batch.header.index, batch.header.base_offset));
         *self.last_read.lock() = pairs.collect();
@@ -288,8 +289,8 @@ fn take_all<'a>(tail: impl Iterator<Item = &'a Batch>, answer: &mut Batches) {
     }
 }
 
-/// Returns the entry and the offset at which the segment with the number `place` begins. If there is no such
-/// segment, returns those at the end of the log.
+/// Returns the first entry and the first offset of segment number `place`. If there is no such segment,
+/// returns the entry and the offset at the end of the log.
 fn next_of(state: &LogState, place: usize) -> Next {
     match state.segments.get(place) {
         Some(segment) => Next { index: segment.first_index(), offset: segment.base_offset },
@@ -324,8 +325,8 @@ impl Walk<'_> {
     fn run(&self, seek: Seek, answer: &mut Batches) -> io::Result<Walked> {
         let SegmentView { segment, summary, is_sealed, behind, .. } = &self.place;
         let Some(file) = segment.file() else {
-            // The segment has no file yet. Its batches were only in memory, and a truncation has removed them since
-            // this read looked for them there.
+            // The segment has no file yet, so its batches existed only in memory. A truncation must have removed
+            // them after this read looked in memory.
             return Ok(if self.is_stale() { Walked::Again } else { Walked::Enough });
         };
         let (position, next) = match self.shared.block(segment, seek) {
@@ -410,8 +411,9 @@ impl Walk<'_> {
         segment.damages.lock().push(damage.clone());
         self.shared.found_damage.store(true, Ordering::Relaxed);
         if self.place.is_sealed {
-            // The index file (the sidecar) does not list this damage, and the next opening of the log would rely on
-            // this file. So the file is removed. If that fails, the next reader finds the damage again.
+            // The index file (the sidecar) does not list this damage, so the damage would be overlooked when the log
+            // is next opened. The file is therefore removed. If the removal fails, the next reader finds the damage
+            // again.
             let _ = self.shared.disk.remove(&sidecar_path(&segment.path));
         }
         Ok(damage)

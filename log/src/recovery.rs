@@ -18,16 +18,16 @@
 //!
 //! A gap between two segments is damage too. Data at the end of the log that is not known to be durable is written
 //! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the system's
-//! memory, and after a failed sync the system may never write it to the disk. A log that acknowledges without a sync
-//! may leave this to its first sync.
+//! memory, and after a failed sync the system may never write it to the disk. If the log's options allow
+//! acknowledgements without a sync, this step may wait until the log's first sync.
 //!
 //! A loss at the end of the log is worse than a hole in the middle. Raft relies on every acknowledgement of a broker,
 //! because a majority may depend on it. So a broker must not vote for a log that is shorter than the one that it
-//! acknowledged. The hint stores how far the log was acknowledged. The report names the entries that are missing up to
-//! that point, and the log still gives that point as its end. But a leader must have the entries themselves. So the
-//! missing entries must be restored before the broker takes part in an election.
+//! acknowledged. The hint stores how far the log was acknowledged. The log still reports the acknowledged position as
+//! its end, and the recovery report lists the entries that are missing before that position. But a leader must have
+//! the entries themselves. So the missing entries must be restored before the broker takes part in an election.
 //!
-//! Left out: mending a damaged log from a peer (see `mend`).
+//! This module does not repair a damaged log from a peer's copy (see `mend`).
 
 mod end;
 mod loaded;
@@ -126,9 +126,10 @@ fn recover_with(
         found.push(recovery.load(*name, start, place + 1 == segments.len())?);
     }
     if recovery.needs_note(&found) {
-        // Acknowledged entries may be lost. The file `committed`, which says how far the log was acknowledged, is the
-        // only proof of that, and may not be durable yet. It is synced before the log is cut or a new segment is
-        // created, because after a crash these changes must not exist without the proof.
+        // Acknowledged entries may have been lost. The only proof of such a loss is the file `committed`, which
+        // says how far the log was acknowledged. That file may not be durable yet. So it is synced before the
+        // log is truncated or a new segment is created. Otherwise a crash could keep these changes but lose the
+        // proof.
         hint_slots.rewrite().map_err(at("sync", &hint_path))?;
     }
     if let Some(tail) = found.last_mut() {
@@ -182,8 +183,9 @@ impl Recovery<'_> {
         self.acknowledged.is_some_and(|point| upto.is_none_or(|upto| point.index >= upto))
     }
 
-    /// Sets the first entry of an empty last segment, whose name may give only its first offset. The first entry
-    /// follows the last entry that is known to precede the segment.
+    /// Determines the first entry index of the last segment if that segment is empty. The segment's name may
+    /// give only its first offset. So the index is derived from the last entry that is known to precede the
+    /// segment.
     ///
     /// The first segment of a log that was never purged is left unchanged, because no entry precedes it. If the file
     /// `committed` says that this segment held acknowledged entries, they are lost, and the loss must not be hidden.
@@ -235,7 +237,8 @@ pub(crate) fn remove_segment(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes what an interrupted write or removal left: temporary files, and index files without a segment.
+/// Removes the leftovers of interrupted writes and removals: temporary files, and index files without a
+/// segment.
 fn remove_leftovers(
     disk: &dyn Disk,
     dir: &Path,

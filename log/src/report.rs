@@ -1,6 +1,6 @@
-//! The report on the opening of a log.
+//! The report that is returned when a log is opened.
 //!
-//! It tells the operator what was found, and the broker uses it to decide what to do.
+//! The report tells the operator what was found on disk. The broker uses it to decide what to do next.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,8 @@ pub struct Damage {
     pub from_index: RaftIndex,
     /// The next entry that can be read, or that will be written.
     pub resume_index: RaftIndex,
-    /// A copy of the damaged bytes, or the segment itself if no copy could be made.
+    /// The file that holds a copy of the damaged bytes. If no copy could be made, this is the segment's own
+    /// file.
     pub file: PathBuf,
 }
 
@@ -66,7 +67,7 @@ impl Damage {
         })
     }
 
-    /// Returns the damage with complete paths, in the folder `dir`.
+    /// Turns the file names in this value into full paths in the folder `dir`, and returns the value.
     pub(crate) fn within(mut self, dir: &Path) -> Self {
         self.segment = dir.join(self.segment);
         self.file = dir.join(self.file);
@@ -83,16 +84,16 @@ pub struct TornTail {
     pub position: u64,
     /// The number of bytes that were cut off.
     pub bytes: u64,
-    /// The file that keeps the bytes that were cut off, if there were whole batches among them.
+    /// The file in which the removed bytes were saved. They are saved only if they contain whole batches.
     pub file: Option<PathBuf>,
 }
 
 /// Acknowledged entries that are missing at the end of the log.
 ///
-/// The other brokers rely on this broker's log reaching up to `upto_index`. Until the entries are restored
-/// ([`mend`](crate::mend)), the broker must not take part in an election, because it could become leader without having
-/// these entries. The log's bounds still include the lost entries, so the broker at least does not vote for a log that
-/// is shorter than what it acknowledged.
+/// The other brokers rely on this broker's log reaching up to `upto_index`. Until the entries are
+/// restored ([`mend`](crate::mend)), the broker must not take part in an election, because it could
+/// become leader without having these entries. The log's bounds still include the lost entries. This at
+/// least keeps the broker from voting for a candidate whose log ends before the last acknowledged entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostEnd {
     /// The first entry that is missing.
@@ -103,14 +104,15 @@ pub struct LostEnd {
     pub term: Term,
 }
 
-/// A report of what the opening of a log found and did.
+/// A report of what was found and done when a log was opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenReport {
     /// How many segments the log has.
     pub segments: usize,
     /// Bytes that had to be read through and checked.
     pub scanned_bytes: u64,
-    /// Segments whose index was missing or did not match the segment, and was built again.
+    /// The segments whose index was rebuilt, because the index file was missing or did not match the
+    /// segment.
     pub indexes_rebuilt: Vec<PathBuf>,
     /// The unfinished write that was cut off the end of the log.
     pub torn: Option<TornTail>,

@@ -1,19 +1,19 @@
-//! Runs a log's writer, either in its own thread or step by step, when the log's owner asks for it.
+//! Runs a log's writer. The writer either has its own thread, or is run step by step by the log's owner.
 //!
-//! A log that a broker opens has a thread that runs the writer, and a caller that must wait for the log blocks. A
-//! *driven* log has no thread, so that a whole cluster can run in one thread, on simulated time. Its queued
-//! operations wait until the owner calls [`Driver::turn`]. A caller that would have to wait (for a truncation, a
-//! checkpoint, room in the queue, or the closing of the log) runs the writer itself. Both kinds of log run the same
-//! [`Writer`].
+//! In a broker, each log has a thread that runs the writer. Callers block when they must wait for the
+//! writer. A *driven* log has no thread, so that a whole cluster can run in one thread, on simulated
+//! time. Its queued operations wait until the owner calls [`Driver::turn`]. A caller that would have to
+//! wait (for a truncation, a checkpoint, room in the queue, or the closing of the log) runs the writer
+//! itself. Both kinds of log run the same [`Writer`].
 //!
 //! ```text
 //! Log ─┬─ queue ──────────────────▶ Seat { Writer }
 //!      └─ quick operation, at once ───▲
 //! ```
 //!
-//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::shortcut`). Operations are
-//! taken from the queue only while the lock around the writer (in `Seat`) is held. So if this lock is free and the
-//! queue is empty, all earlier operations are done.
+//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::shortcut`).
+//! Operations are taken from the queue only while the lock around the writer (in `Seat`) is held. So a
+//! caller that finds this lock free and the queue empty knows that all earlier operations are done.
 //!
 //! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::syncer`). A driven log
 //! has no such thread: its writer makes the syncs itself.
@@ -39,8 +39,8 @@ use crate::disk::DiskLock;
 use crate::options::{Fsync, LogOptions};
 use crate::writer::{Finished, Op, Syncer, Told, Writer};
 
-/// Called when there is work for a [`Driver`], in the thread that caused the work. The callback may wake a task, and
-/// must not call the log.
+/// A callback that signals that a [`Driver`] has work to do. It runs in the thread that caused the work.
+/// It may wake a task, but must not call the log.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// How the writer is run: by its own thread, or by the log's owner.
@@ -75,7 +75,8 @@ pub(crate) fn queue_of_thread(options: &LogOptions) -> (Sender<Op>, Receiver<Op>
     bounded(options.queue_ops_max.max(1))
 }
 
-/// Returns the queue of a log that has no thread of its own (a driven log). [`Runner::attend`] enforces its limit.
+/// Creates the queue for a log that has no thread of its own (a driven log). The channel is unbounded,
+/// because [`Runner::attend`] limits the length of the queue.
 pub(crate) fn queue_of_owner() -> (Sender<Op>, Receiver<Op>) {
     unbounded()
 }
@@ -118,8 +119,8 @@ impl Runner {
         }
     }
 
-    /// Waits until the effect of an operation is visible. At that moment the sender of the channel `shown` is dropped.
-    /// The caller may hold a lock, because no callback is called here.
+    /// Waits until the effect of an operation is visible. The writer signals this by dropping the sender of
+    /// the channel `shown`. The caller may hold a lock, because no callback is called here.
     pub(crate) fn wait_until_shown(&self, shown: &Receiver<()>) {
         match self {
             // Nothing is ever sent: the writer thread drops the sender.
@@ -128,8 +129,9 @@ impl Runner {
         }
     }
 
-    /// If the log has no thread of its own (a driven log), does queued operations until the queue is within its limit,
-    /// and calls the callbacks. If operations are left, wakes the driver to do them. The caller must hold no lock.
+    /// Runs the writer until the queue is within its limit, and then calls the callbacks. If operations are
+    /// left, wakes the driver to do them. Does nothing if the log has its own thread. The caller must hold
+    /// no lock.
     pub(crate) fn attend(&self) {
         let Self::Owner { seat, wake, queue_ops_max } = self else { return };
         seat.work_off(*queue_ops_max);
@@ -139,8 +141,8 @@ impl Runner {
         }
     }
 
-    /// If the log has no thread of its own (a driven log), does all queued operations, for a caller that waits for
-    /// them. The caller must hold no lock.
+    /// Does all queued operations in the thread of a caller that must wait for them. Does nothing if the log
+    /// has its own thread. The caller must hold no lock.
     pub(crate) fn work_off(&self) {
         if let Self::Owner { seat, .. } = self {
             seat.work_off(0);
@@ -152,8 +154,8 @@ impl Runner {
     pub(crate) fn end(&self) {
         match self {
             Self::Owner { .. } => self.work_off(),
-            // A callback on the writer thread may drop the last handle. The thread cannot wait for itself, and stops
-            // right after the callback.
+            // This code runs on the writer thread if a callback drops the last handle of the log. The thread cannot
+            // wait for itself, but it stops right after the callback.
             Self::Thread { id, .. } if std::thread::current().id() == *id => {}
             Self::Thread { running, .. } => {
                 if let Some(running) = running.lock().take()
@@ -166,8 +168,9 @@ impl Runner {
         }
     }
 
-    /// Returns whether dropping the last handle closes the log. A log that has no thread of its own is closed only when
-    /// its owner runs the writer once more, so the owner is woken here.
+    /// Returns whether dropping the last handle closes the log. The result is `false` for a log without its
+    /// own thread, which closes only when its owner runs the writer once more. In that case this method also
+    /// wakes the owner.
     pub(crate) fn closes_on_drop(&self) -> bool {
         match self {
             Self::Thread { .. } => true,
@@ -207,7 +210,8 @@ impl Seat {
         }
     }
 
-    /// Returns how long until the next sync is due, and the channel for the result of the running sync.
+    /// Returns the time until the next sync is due, and the channel that will deliver the result of the
+    /// running sync.
     fn syncs(&self) -> (Option<Duration>, Option<Told>) {
         let seated = self.seated.lock();
         let Some(Seated { writer, .. }) = &*seated else { return (None, None) };
@@ -230,7 +234,8 @@ impl Seat {
         let goes_on = writer.turn();
         self.answers.lock().extend(writer.take_answers());
         let gone = if goes_on { None } else { seated.take() };
-        // The writer is dropped after the lock is released, because it may hold values that belong to callers.
+        // The writer is dropped only after the lock is released, because dropping the writer may drop values
+        // that belong to callers.
         drop(seated);
         drop(gone);
         goes_on
@@ -275,10 +280,10 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Runs the writer once, as the writer thread would. The writer takes queued operations up to a limit in bytes,
-    /// writes them, syncs them, and calls the callbacks. If acknowledgements do not wait for a sync, it writes the
-    /// file `committed`, and syncs only when a sync is due. If operations are left in the queue, the wake callback is
-    /// called again. Returns `false` once the log is closed.
+    /// Runs the writer once, as the writer thread would. The writer takes queued operations up to a limit in
+    /// bytes, writes them, syncs them, and calls the callbacks. If acknowledgements do not wait for a sync,
+    /// the writer updates the file `committed`, but syncs only when a sync is due. If operations are left in
+    /// the queue, the wake callback is called again. Returns `false` once the log is closed.
     pub fn turn(&mut self) -> bool {
         let goes_on = self.seat.turn();
         self.seat.answer();

@@ -1,14 +1,16 @@
 //! Reads the batches of a segment one after another, and finds the next good batch after damage.
 //!
-//! A [`Cursor`] reads in chunks and checks every batch: its checksum, and that its index and offset follow the previous
-//! batch. It returns the batch as a slice of the chunk, without copying it. If there is no good batch, the cursor
-//! returns [`Step::Broken`] and does not move. The caller decides what that means: for recovery it may be the end of a
-//! torn write, for a reader it is damage.
+//! A [`Cursor`] reads in chunks. It verifies the checksum of every batch, and checks that the batch's
+//! index and offset follow those of the previous batch. It returns the batch as a slice of the chunk,
+//! without copying it. If there is no good batch, the cursor returns [`Step::Broken`] and does not move.
+//! The caller decides what that means: for recovery it may be the end of a torn write, for a reader it
+//! is damage.
 //!
-//! After a broken place, [`next_good`] searches for the next batch that can be trusted. Its checksum must be right, its
-//! index and offset must not be lower than expected, and it must not skip more entries than the broken bytes can have
-//! held. Left out: if a payload holds bytes of this same log (for example a backup that was sent as a record) and the
-//! batch around it is damaged, these bytes could be mistaken for batches.
+//! After damaged bytes, [`next_good`] searches for the next batch that can be trusted. Its checksum must
+//! be right, its index and offset must not be lower than expected, and the skipped entries must fit into
+//! the damaged bytes. One case is not handled: a payload may contain batches of this same log, for
+//! example if a backup was sent as a record. If the enclosing batch is damaged, the batches in the
+//! payload could be mistaken for real ones.
 
 use std::io;
 
@@ -19,8 +21,9 @@ use crate::buffer::{BUFFER_BYTES, Buffer};
 use crate::disk::DiskFile;
 use crate::format::{Batch, HEADER_BYTES, MAGIC, RawHeader};
 
-/// The number of bytes that are read at once: several blocks of the index. Larger batches are read whole. A larger
-/// buffer would be newly allocated memory each time, which takes longer than the read itself.
+/// The number of bytes that are read at once. This covers several blocks of the segment's index. A batch
+/// that is larger is still read whole. The value is not higher because larger buffers are not reused,
+/// and allocating one takes longer than the read itself.
 pub(crate) const READ_CHUNK_BYTES: usize = BUFFER_BYTES;
 
 /// The entry and the offset that must come next.
@@ -42,11 +45,11 @@ pub(crate) enum Step {
     Batch(u64, Batch),
     /// The end of the range that the cursor reads.
     End,
-    /// Anything that is not a good next batch.
+    /// The bytes at the cursor are not a valid batch, or not the batch that must come next.
     Broken,
 }
 
-/// A position in a segment that moves from batch to batch.
+/// A cursor that moves through a segment from batch to batch.
 pub(crate) struct Cursor<'a> {
     file: &'a dyn DiskFile,
     position: u64,
@@ -200,7 +203,8 @@ pub(crate) fn is_blank(file: &dyn DiskFile, mut from: u64, end: u64) -> io::Resu
     Ok(true)
 }
 
-/// Reads the bytes of a segment from `position` to `end`. The length of the segment limits the memory that this takes.
+/// Reads the bytes of a segment from `position` to `end` into memory. This never needs more memory than
+/// the size of the segment.
 pub(crate) fn read_rest(file: &dyn DiskFile, position: u64, end: u64) -> io::Result<Vec<u8>> {
     let len = usize::try_from(end.saturating_sub(position)).map_err(io::Error::other)?;
     let mut bytes = vec![0; len];
@@ -220,7 +224,8 @@ pub(crate) struct Found {
     pub next: Next,
     /// The entry and the offset that must follow the batch.
     pub after: Next,
-    /// The number of bytes directly before the batch that may not have been durable when it was written.
+    /// The number of bytes directly before the batch that may not yet have been synced when the batch was
+    /// written.
     pub unsynced: u32,
 }
 
@@ -262,8 +267,8 @@ fn good_at(rest: &[u8], at: usize, broken_at: usize, next: Next) -> Option<Found
     let end = at + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
-    // The size of the damage limits how many entries can be missing before this batch. One more is allowed, because
-    // the first entry of a log may be 1 where 0 was expected.
+    // The size of the damage limits how many entries can be missing before this batch. The limit is raised
+    // by one, because a log may begin with entry 1 although entry 0 was expected.
     let skippable = (at - broken_at) / HEADER_BYTES + 1;
     let plausible = skipped <= skippable as u64 && header.base_offset >= next.offset;
     let good = plausible && raw.vouches_for(head, rest.get(at + HEADER_BYTES..end)?);

@@ -1,21 +1,23 @@
-//! Reads sealed segments through, one per call, to find damage on the disk while other replicas still have the data.
+//! Checks sealed segments for damage by reading them completely, one per call. The aim is to find damage
+//! while other replicas still have the data.
 //!
-//! Each segment is removed from the system's cache before it is read, because cached data does not show whether the
-//! disk is intact. It is removed again afterwards, so that it does not displace data that clients read. Damage is
-//! handled like damage that a reader finds: the damaged bytes are copied to a file, the log remembers the damage
-//! ([`Log::has_found_damage`]), and the next opening of the log reports it. If the disk returns no bytes at all (a lost
-//! sector), the error is only reported, because a person has to replace the disk. Left out: the open segment, which is
-//! read at every opening of the log.
+//! Each segment is removed from the system's cache before it is read, because cached data does not show
+//! whether the disk is intact. It is removed again afterwards, so that it does not displace data that
+//! clients read. Damage is handled like damage that a reader finds: the damaged bytes are copied to a
+//! file, the log remembers the damage ([`Log::has_found_damage`]), and the next opening of the log
+//! reports it. If the disk returns no bytes at all (a lost sector), the error is only reported, because
+//! a person has to replace the disk. The open segment is not checked here, because it is read every time
+//! the log is opened.
 
 use aklight_common::RaftIndex;
 
 use crate::compress::first_broken;
 use crate::log::Log;
 
-/// A segment that was read through.
+/// The result of checking one segment for damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// The first entry of the segment. The next segment begins after it.
+    /// The first entry of the segment. Pass it to `scrub_next` to check the next segment.
     pub first: RaftIndex,
     /// The size of the segment in bytes, before compression.
     pub bytes: u64,
@@ -36,7 +38,7 @@ impl Log {
         };
         let (summary, first) = (segment.summary(), segment.first_index());
         let mut scrubbed = Scrubbed { first, bytes: summary.size, damaged: None };
-        // Known damage was reported when it was found.
+        // A segment with known damage is not read again, because the damage was reported when it was found.
         let file = segment.file().filter(|_| segment.damages.lock().is_empty());
         if let Some(file) = file {
             file.forget_cached();

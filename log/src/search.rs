@@ -1,7 +1,7 @@
-//! Searches the log's indexes: finds where a topic, a time or an entry is, what a purge would remove, and which entries
-//! are too old.
+//! Searches the log's indexes. The searches locate a topic, a time or an entry. They also determine what
+//! a purge would remove, and which entries are too old.
 //!
-//! Damage does not make a search fail. The result is then a lower bound, and a later read reports the damage.
+//! A search that meets damage does not fail, but returns a lower bound. A later read reports the damage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,14 +28,15 @@ pub struct Times {
     pub begin_us: u64,
 }
 
-/// The number of bytes that are read at once to count records. Records must be read if only a part of a segment is
-/// counted, because the index has only the numbers for the whole segment.
+/// The number of bytes that are read at once to count records. Records must be read if only a part of a
+/// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan: it remembers which blocks of
-/// the current segment have a wanted topic. Finding these blocks means checking all topics of the segment, which
-/// is only worthwhile if wanted topics are rare. So the search begins to remember blocks only after it has met a
-/// block without a wanted topic. If only one topic is wanted, the search looks that topic up from the start.
+/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan: it remembers which
+/// blocks of the current segment have a wanted topic. Finding these blocks means checking all topics of
+/// the segment, which is only worthwhile if wanted topics are rare. So the search begins to remember
+/// blocks only after it has met a block without a wanted topic. If only one topic is wanted, its blocks
+/// are looked up in the index and remembered right away.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
     wanted: &'a (dyn Fn(&str) -> bool + Sync),
@@ -44,9 +45,9 @@ pub struct TopicSearch<'a> {
     known: Option<Known>,
 }
 
-/// The blocks of a segment that have a wanted topic. Only blocks before the offset `upto` are known, because the
-/// segment ended there when they were determined. If a search goes further, or if more damage was found since, the
-/// blocks are determined again.
+/// The cached list of the blocks in a segment that have a wanted topic. `upto` is the offset at which
+/// the segment ended when the list was built. The list is built again if a search goes past `upto`, or
+/// if more damage has been found.
 struct Known {
     segment: SegmentName,
     damages: usize,
@@ -78,8 +79,9 @@ impl<'a> TopicSearch<'a> {
         Self { only: Some(topic), ..self }
     }
 
-    /// Returns a lower bound of the first offset in the range that has a wanted topic, or `to` if there is none. The
-    /// log before `to` must not change during the scan.
+    /// Searches the offsets from `from` to `to` for the first record with a wanted topic. Returns a lower
+    /// bound of its offset, or `to` if there is no such record. The log before `to` must not change during
+    /// the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
         let Self { shared, wanted, only, is_seldom, known } = self;
         shared.next_by(from, to, &mut |segment, index, at| {
@@ -151,7 +153,7 @@ impl Shared {
         to.max(from)
     }
 
-    /// Returns the segments from the one that holds an offset to the last one.
+    /// Returns the segment that holds `offset`, and all later segments.
     fn segments_from(&self, offset: Offset) -> Vec<Arc<Segment>> {
         let state = self.state.read();
         let behind = state.segments.partition_point(|segment| segment.base_offset <= offset);
@@ -303,10 +305,12 @@ impl Shared {
     }
 }
 
-/// Returns the age of each segment in microseconds: the time that the log covers after the segment.
+/// Returns the age of each segment in microseconds. The age is the time that the later segments cover,
+/// plus the pauses between segments (see `pause_us`).
 fn ages_us(summaries: &[Summary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
-    // The time that the later segments cover, and the time at which they begin (`None` if they have no records).
+    // `age_us` is the time span that the later segments cover. `next_us` is the time at which those segments
+    // begin, or `None` if they have no records.
     let (mut age_us, mut next_us) = (0, None);
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
         if summary.begins_us > 0 {

@@ -1,4 +1,5 @@
-//! A segment: a file of batches, its name, and the data about it in memory.
+//! Segments, the files that hold the batches of a log. This module defines their names and the metadata
+//! that is kept in memory.
 //!
 //! The name is the offset of the segment's first record in twenty digits, so that names sort in the order of the log.
 //! If a segment begins with entries that have no records, its name is the offset of the next record. If the previous
@@ -97,7 +98,7 @@ pub(crate) struct Segment {
     file: OnceLock<Arc<dyn DiskFile>>,
     /// The number of bytes that the file takes on disk, if it is compressed.
     compressed_bytes: Option<u64>,
-    /// Whether compression was tried and is not worth another try.
+    /// Whether the segment stays uncompressed, because compression was tried and is not worth trying again.
     pub stays_as_it_is: AtomicBool,
     pub inside: RwLock<Inside>,
     /// The known damage, including damage that readers found and that the index does not list.

@@ -1,7 +1,8 @@
 //! The sidecar: a file that holds the index of a sealed segment.
 //!
-//! It only saves time, because the index can also be built by reading the segment through. So it is written without a
-//! sync, and a sidecar that is missing, damaged or of another segment is ignored.
+//! The sidecar is only a cache, because the index can also be built by scanning the segment. So the
+//! sidecar is written without a sync. It is ignored if it is missing, is damaged, or belongs to another
+//! segment.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -10,7 +11,8 @@ use crate::disk::{Disk, read_exact_at, write_all_at};
 use crate::index::SegmentIndex;
 use crate::segment::sidecar_path;
 
-/// Writes the index of a segment to its sidecar. A failure is logged, and makes the next start slower.
+/// Writes the index of a segment to its index file (the sidecar). A failure is only logged, because its
+/// sole effect is a slower next start.
 pub(crate) fn write(disk: &dyn Disk, segment: &Path, index: &SegmentIndex) {
     let path = sidecar_path(segment);
     let written = disk

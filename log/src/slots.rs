@@ -1,5 +1,5 @@
-//! A small value in a file with two slots: Raft's vote, the last purged entry (the purge mark), or how far the log was
-//! acknowledged and committed (the hint).
+//! Stores a small value in a file with two slots. Such files hold Raft's vote, the last purged entry
+//! (the purge mark), and the acknowledged and committed positions of the log (the hint).
 //!
 //! A write goes to the slot with the older value, so a write that is torn by a power loss leaves the previous value
 //! intact. The slots are a page apart, so a torn page cannot damage both.
@@ -8,9 +8,9 @@
 //! slot = "AKS1" crc32c sequence length payload        4 + 4 + 8 + 4 bytes, then the payload
 //! ```
 //!
-//! The file is created complete under a temporary name, so a file without a readable slot is damaged and not merely
-//! new. One case cannot be detected: if the newest slot is damaged later, it looks like a torn write, and the older
-//! value is used.
+//! A new file is written under a temporary name and is renamed only when it is complete. So a file
+//! without a readable slot must be damaged. One case cannot be detected: if the newest slot is damaged
+//! after it was written, the damage looks like a torn write, and the older value is used.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ pub(crate) struct Slots {
     file: Arc<dyn DiskFile>,
     sequence: u64,
     value: Vec<u8>,
-    /// Whether the value is known to be durable: this process synced it.
+    /// Whether this process has synced the value, so that the value is known to be durable.
     is_durable: bool,
 }
 

@@ -8,9 +8,9 @@
 //!
 //! * `state`, a read-write lock: the list of segments, the newest batches in memory (the tail) and the bounds. It is
 //!   held for a few look-ups or pushes, and never during a read, a write or a sync of the disk.
-//! * `marks`, a mutex with a condition variable: how far the log was acknowledged, and the reason if the log has
-//!   failed.
-//! * a segment's `inside`: its index, to which the writer thread adds.
+//! * `marks`, a mutex with a condition variable: the last acknowledged entry and, if the log has failed,
+//!   the reason for the failure.
+//! * a segment's `inside`: the segment's index, which the writer thread extends.
 //!
 //! The locks are taken in this order: `state`, then `inside`. A batch becomes readable when it enters the tail. It
 //! leaves the tail only after it is in the index of its segment. So a reader that holds `state` finds every entry
@@ -41,7 +41,7 @@ pub struct Bounds {
     pub purged: Option<(Term, RaftIndex)>,
     /// The first entry in the log, or the one that is expected next if the log is empty.
     pub first: RaftIndex,
-    /// The last entry, or the purged one if no entry follows it.
+    /// The last entry. If the log is empty, this is the last purged entry.
     pub last: Option<(Term, RaftIndex)>,
     /// The first offset that is kept.
     pub start_offset: Offset,
@@ -63,11 +63,11 @@ pub struct Bounds {
 pub enum Health {
     /// The log accepts writes.
     Writable,
-    /// The log refuses writes until it is opened again, for this reason.
+    /// The log refuses writes until it is opened again. The string gives the reason.
     Failed(String),
 }
 
-/// How far the log was acknowledged, and the reason if the log has failed.
+/// The last acknowledged entry and, if the log has failed, the reason for the failure.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     pub flushed: Option<RaftIndex>,
@@ -102,8 +102,8 @@ pub(crate) struct Shared {
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
-    /// The entries that `read_indexes` returned when it last read from the disk, with their base offsets. A caller that
-    /// reads entries asks for their offsets next.
+    /// The indexes and base offsets of the entries that `read_indexes` last read from the disk. They are
+    /// cached because a caller that has read entries asks for their offsets next.
     pub last_read: Mutex<Vec<(RaftIndex, Offset)>>,
 }
 
@@ -174,7 +174,8 @@ pub(crate) struct LogState {
     pub written: Option<RaftIndex>,
     /// The number of bytes that the written batches of all segments take on disk.
     pub stored_bytes: u64,
-    /// The number of truncations. A reader that finds invalid data checks whether this number has changed.
+    /// The number of truncations so far. A reader that finds invalid data checks whether this number has
+    /// changed, to tell a concurrent truncation from damage.
     pub truncations: u64,
 }
 
@@ -256,8 +257,8 @@ impl LogState {
         let mut planned = Vec::with_capacity(batches.len());
         for mut batch in batches {
             batch.header.base_offset = self.end_offset;
-            // The caller may have replaced the body, so its length is set again. `check` has verified that the length
-            // fits.
+            // The caller may have replaced the body, so the body length in the header is set again. `check` has
+            // verified that the length fits into a `u32`.
             batch.header.body_len = batch.body.len() as u32;
             let segment = self.segment_for(&batch, dir, segment_bytes);
             let position = self.planned_bytes;

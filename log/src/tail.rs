@@ -1,7 +1,8 @@
-//! The newest batches, in memory: those that are not yet on disk, and those that live readers need next.
+//! The tail: the newest batches of a log, kept in memory. It holds the batches that are not yet on disk,
+//! and those that live readers need next.
 //!
-//! Invariant: the entries follow one another without a gap, and every batch that is not yet written is here, however
-//! many there are. If the tail exceeds its limit, written batches are removed, oldest first.
+//! Invariant: the entries follow one another without a gap, and the tail holds every batch that is not
+//! yet written. So if the tail exceeds its size limit, only written batches are removed, oldest first.
 
 use std::collections::VecDeque;
 

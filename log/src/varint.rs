@@ -1,8 +1,9 @@
-//! Reads the numbers in the index file of a segment (the sidecar), which `aklight_common::record::put_varint` wrote.
+//! Reads the variable-length integers in the index file of a segment (the sidecar). They were written by
+//! `aklight_common::record::put_varint`.
 //!
 //! Every function returns `None` if the bytes end too early or are invalid. The caller then discards the whole file.
 
-/// A sequence of numbers and of texts that are preceded by their length.
+/// A reader for a sequence of variable-length integers and length-prefixed strings.
 pub(crate) struct Varints<'a> {
     bytes: &'a [u8],
 }

@@ -1,19 +1,22 @@
-//! Reads a log's folder through without changing it, even while a broker uses it.
+//! Checks the files in a log's folder without changing them. This works even while a broker uses the
+//! log.
 //!
-//! [`Entries`] reads every batch of every segment and does not use the index files (the sidecars). For each entry it
-//! returns the data that identifies the entry, or the [`Problem`] that was found instead. [`verify`] reads to the end
-//! and also checks the small files. To compare several replicas, read each one and compare entry by entry: an [`Entry`]
-//! is the same on every broker, and small. (The checksum on disk differs, because it also covers how much was synced
+//! [`Entries`] reads every batch of every segment and does not use the index files (the sidecars). For
+//! each entry it returns the data that identifies the entry, or the [`Problem`] that was found instead.
+//! [`verify`] reads to the end and also checks the small files, such as `vote`. To compare several
+//! replicas, read each one and compare entry by entry: an [`Entry`] is small and is identical on every
+//! broker. (The checksum on disk differs between brokers, because it also covers how much was synced
 //! when the batch was written.)
 //!
-//! A running broker appends, truncates and purges in the meantime. So the hint file, which says how far the log was
-//! acknowledged, is read before the folder is listed: entries that were acknowledged by then must be intact. A
-//! half-written batch after these entries, at the end of the last segment, is not damage. Before a problem is reported,
-//! the purge mark and the hint are read again, because data that was truncated or purged in the meantime is not a
-//! problem. [`verify`] repeats the check to exclude the remaining races. A caller of [`Entries`] must do the same.
+//! A running broker may append, truncate and purge during the check. So the file `committed`, which says
+//! how far the log was acknowledged, is read before the folder is listed. Entries that were acknowledged
+//! by then must be intact. A half-written batch after these entries, at the end of the last segment, is
+//! not damage. Before a problem is reported, the files `purged` and `committed` are read again, because
+//! data that was truncated or purged in the meantime is not a problem. [`verify`] repeats the check to
+//! exclude the remaining races. A caller of [`Entries`] must repeat the check itself.
 //!
-//! Invariant: nothing is opened for writing, created, removed or locked. Left out: the sidecars, which any opening
-//! builds again, and the meaning of a body.
+//! Invariant: nothing is opened for writing, created, removed or locked. The sidecars are not checked,
+//! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -33,13 +36,14 @@ use crate::segment::SegmentName;
 use crate::slots::{Opened, Slots};
 use crate::state::Bounds;
 
-/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. A
-/// broker may be writing to the file. The broker writes only one of the file's two slots at a time, so a later
-/// read succeeds if the file is not damaged.
+/// The maximum number of times that a small file (such as `vote`) is read before it is reported as
+/// damaged. A read can fail because a broker is writing to the file. But the broker writes only one of
+/// the file's two slots at a time, so a later read succeeds unless the file is really damaged.
 const SLOT_READS_MAX: usize = 3;
 
-/// The maximum number of times that a folder with problems is read through while a broker writes to it. Data that was
-/// truncated and written again between two reads looks like damage, but only real damage is found every time.
+/// The maximum number of attempts to check a folder. The check is repeated if it finds problems while a
+/// broker writes to the log. Data that is truncated and rewritten during a check looks like damage, but
+/// only real damage is found in every attempt.
 const TRIES_MAX: usize = 3;
 
 /// The data that identifies an entry. It is the same on every replica that holds the entry.
@@ -145,7 +149,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The result of reading a log's folder through.
+/// The result of checking a log's folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verified {
     /// Where the log begins and ends; `flushed` is the last acknowledged entry according to the file `committed`.
@@ -162,7 +166,7 @@ pub struct Verified {
     pub problems: Vec<Problem>,
 }
 
-/// Reads a log's folder through: every batch, and the small files.
+/// Checks a log's folder. Reads every batch, and the small files such as `vote`.
 ///
 /// # Errors
 /// When there is no log, or its folder cannot be listed. Everything else that is wrong is returned as a [`Problem`].
@@ -241,7 +245,8 @@ pub struct Entries<'a> {
     next: Option<Next>,
     last: Option<(Term, RaftIndex)>,
     bytes: u64,
-    /// The file and the position where the last segment ended, to report a problem at the log's end.
+    /// The file and the position at which the last segment ended. They are needed to report a problem at the
+    /// end of the log.
     ended: (PathBuf, u64),
     is_over: bool,
 }
@@ -287,15 +292,15 @@ impl<'a> Entries<'a> {
         self.next.unwrap_or(Next { index: RaftIndex(0), offset: Offset(0) })
     }
 
-    /// Reads the next segment through.
+    /// Reads the next segment from start to end.
     fn read_segment(&mut self, name: SegmentName) {
         let path = self.dir.join(name.file());
         let is_last = self.segments.is_empty();
         let scanned = compressed::open_read(self.disk, &path)
             .and_then(|segment| self.scan(name, &path, &*segment.file, is_last));
         if let Err(error) = scanned {
-            // If the segment was purged or truncated in the meantime, its absence is not a problem. If not, the missing
-            // entries are reported as a gap.
+            // A missing file is not reported here, because the segment may have been purged or truncated in the
+            // meantime. If it is missing for another reason, its entries are reported as a gap.
             if error.kind() != io::ErrorKind::NotFound {
                 let next = self.end();
                 let problem = ProblemKind::Unreadable(error.to_string());
@@ -336,8 +341,8 @@ impl<'a> Entries<'a> {
             }
             let Some(found) = next_good(rest, 0, next) else {
                 self.report(ProblemKind::Damaged, path, (position, content as u64), next, None);
-                // No good batch follows in this segment, so it is not known yet how far the damage reaches. The
-                // beginning of the next segment, or the last acknowledged entry, will show it.
+                // No good batch follows in this segment, so it is not known yet where the damage ends. The end is
+                // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
             let stretch = (position, found.at as u64);
@@ -365,8 +370,8 @@ impl<'a> Entries<'a> {
             return;
         }
         let expected = match (self.next, self.last) {
-            // If the log was not purged, its offsets begin at 0. Its entries may begin with any number if its first
-            // segment is present.
+            // A log that was never purged must begin at offset 0. Its first entry may have any index, provided that
+            // the first segment is present.
             (None, None) if self.found.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
                 let is_begin = name == Some(SegmentName::BEGIN);

@@ -9,17 +9,19 @@
 //! (group commit), and a single append does not wait for others. Operations keep their order. Consecutive appends share
 //! a wave. Before a vote, a truncation, a purge or a requested sync, the writer finishes all earlier operations.
 //!
-//! Space is preallocated in steps, so that a sync need not record a new file length. If the file system does not
-//! support this, or has too little space left, the log does not fail: the write itself then makes the file longer.
+//! Space is preallocated in steps, so that a sync need not record a new file length. If the file system
+//! does not support preallocation, or has too little space left, the log does not fail: the write itself
+//! then makes the file longer.
 //!
-//! The *hint* is a small file that says how far the log has acknowledged entries, and how far its caller has committed
-//! them. The next opening compares it with the segments, and so detects whether entries were lost (see `marks`).
+//! The *hint* is a small file that says how far the log has acknowledged entries, and how far its caller
+//! has committed them. When the log is opened again, the hint is compared with the segments to detect
+//! lost entries (see `marks`).
 //!
 //! After a failed write or sync nothing more is written, because the kernel may have dropped pages that it could not
 //! write, and a later sync would not report this. Every waiting caller gets the error. Reads continue.
 //!
-//! Left out: retries after a failed write, because it is not known which part of the data the kernel kept; and
-//! io_uring.
+//! A failed write is not retried, because it is not known which part of the data the kernel kept. The
+//! writer does not use io_uring.
 
 mod cut;
 mod op;
@@ -66,9 +68,9 @@ pub(crate) struct Writer {
     pub allocated: u64,
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
-    /// The number of bytes that the open segment held when the log was opened. They must be written again before the
-    /// first sync. By then the segment may be shorter, or another segment may be open. This does no harm, because the
-    /// bytes that the file then holds are written again unchanged.
+    /// The number of bytes that the open segment held when the log was opened. These bytes may not be
+    /// durable, so they are written again before the first sync. It does no harm if the segment is shorter
+    /// by then, or if another segment is open, because the file's current bytes are written back unchanged.
     pub found: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
@@ -77,9 +79,10 @@ pub(crate) struct Writer {
     pub last_sync_us: u64,
     /// Moving average of the time that a sync takes. `None` before the first sync.
     pub sync_takes_us: Option<u64>,
-    /// After a slow write, callers leave all writes to the writer thread until this time.
+    /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
+    /// in a caller's thread.
     pub slow_until_us: u64,
-    /// Whether the field `hint` has a newer acknowledged entry than the file `committed`, in which it is saved.
+    /// Whether the file `committed` is out of date, because the field `hint` has a newer acknowledged entry.
     pub hint_is_old: bool,
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<Planned>,
@@ -87,11 +90,12 @@ pub(crate) struct Writer {
     /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log's
     /// owner runs the writer.
     pub syncer: Option<Syncer>,
-    /// The sync that is running in the background, and the callbacks that wait for a sync that has not begun yet.
+    /// `syncing` is the sync that is running in the background. `wanting` holds the callbacks that wait for
+    /// the next sync.
     pub syncing: Option<Syncing>,
     pub wanting: Vec<Done>,
-    /// The callbacks of finished operations, which the code that runs the writer will call. `None` if the writer calls
-    /// them itself.
+    /// The callbacks of finished operations. They are collected here so that the writer's runner can call
+    /// them later. `None` if the writer calls them itself.
     pub held: Option<Vec<Finished>>,
 }
 
@@ -194,7 +198,7 @@ impl Writer {
         false
     }
 
-    /// Runs a step that must not fail. If it fails, the log refuses writes from then on.
+    /// Runs a step whose failure is fatal: after an error, the log refuses all writes.
     fn attempt<T>(
         &mut self,
         what: &str,
@@ -258,7 +262,7 @@ impl Writer {
         self.shared.marks_changed.notify_all();
     }
 
-    /// Writes how far the log was acknowledged and committed to the file `committed`, if either has changed.
+    /// Saves the log's acknowledged and committed positions in the file `committed`, if either has changed.
     fn note(&mut self) {
         if self.take_committed() || self.hint_is_old {
             self.write_hint();
@@ -275,8 +279,8 @@ impl Writer {
         std::mem::take(&mut committed.is_new)
     }
 
-    /// Writes how far the log was acknowledged and committed to the file `committed`. If this fails, no data is lost,
-    /// but missing acknowledged entries may go undetected when the log is opened again.
+    /// Saves the log's acknowledged and committed positions in the file `committed`. If this fails, no data
+    /// is lost, but a loss of acknowledged entries may go undetected when the log is opened again.
     fn write_hint(&mut self) {
         self.hint_is_old = false;
         if let Err(error) = self.hint_slots.write(&self.hint.encode()) {
@@ -328,8 +332,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Preallocates space up to `end`, in whole steps, unless the disk is nearly full. The last free space is kept for
-    /// operations that free space.
+    /// Preallocates space up to `end`, in multiples of `preallocate_bytes`. Does nothing if the disk is
+    /// nearly full, because the remaining space is reserved for operations that reclaim space.
     fn preallocate(&mut self, end: u64) {
         let step = self.shared.options.preallocate_bytes;
         if end <= self.allocated || step == 0 || self.cannot_preallocate {
@@ -421,7 +425,7 @@ impl Writer {
     }
 }
 
-/// Copies an error, because every waiting caller must get it and an error is not `Clone`.
+/// Copies an error. Every waiting caller needs its own copy, and `io::Error` is not `Clone`.
 fn copy_of(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }

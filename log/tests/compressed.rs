@@ -12,8 +12,8 @@ use aklight_log::disk::DiskOp;
 use aklight_log::{Batch, Log, LogOptions, MemoryDisk, Retention, mend, verify};
 use support::*;
 
-/// Returns options under which the test data fills three segments of several blocks each, and part
-/// of a fourth segment, which stays open.
+/// Returns options with a segment size at which the test data fills three segments and part of a fourth,
+/// which stays open. Each full segment has several blocks.
 fn several_blocks() -> LogOptions {
     LogOptions { segment_bytes: 60_000, ..small() }
 }
@@ -73,8 +73,8 @@ fn what_is_compressed_reads_as_it_did_by_entries_offsets_topics_and_times() {
         let counts = log.topic_counts_before(RaftIndex(899)).expect("counted");
         assert_eq!(counts.values().sum::<u64>(), 3600);
         log.close();
-        // Before the second round, the indexes are removed. So the segments are read through, and
-        // the indexes are built again.
+        // The index files are removed before the second round, so that opening the log must scan the segments
+        // and rebuild the indexes.
         for (path, _) in disk.files() {
             if round == 0 && path.extension().is_some_and(|kind| kind == "index") {
                 remove_file(&disk, &path);
@@ -153,8 +153,7 @@ fn retention_counts_what_the_disk_has() {
     assert!(bytes <= on_disk && on_disk <= bytes + 1024, "{bytes} of {on_disk}");
     let keep = |bytes| log.expired(&Retention { bytes: Some(bytes), age_us: None });
     assert_eq!(keep(bytes), None);
-    // Retention selects as many segments as must be deleted to keep the others within the limit,
-    // and no more.
+    // Retention selects the smallest number of segments whose deletion brings the log within the size limit.
     let paths = segment_paths(&disk);
     let mut kept_bytes = bytes;
     for (gone, path) in (1..).zip(&paths[..paths.len() - 1]) {
@@ -197,7 +196,8 @@ fn damage_costs_its_block_at_most_and_is_told() {
         lost_most = lost_most.max(lost);
         log.close();
     }
-    // A batch takes some 250 bytes, and the first one of a block may begin in the previous block.
+    // A damaged block of 16 KiB loses at most the batches that overlap it. A batch takes about 250 bytes,
+    // and the block's first batch may begin in the previous block.
     assert!(lost_most > 0 && lost_most <= 16_384 / 250 + 2, "{lost_most}");
 }
 
@@ -227,8 +227,8 @@ fn what_stands_before_missing_segments_is_left_as_it_is() {
     let before = disk.contents(&paths[0]);
     let (log, report) = open(&disk, several_blocks());
     assert!(!report.is_clean());
-    // The first segment is not compressed, because entries are missing after it. The call tries it
-    // only once, and compresses the others.
+    // The first segment is not compressed, because entries are missing after it. The log tries that segment
+    // only once, and then compresses the other segments.
     assert_eq!(compress(&log).expect("compressed"), paths.len() - 3);
     assert_eq!(disk.contents(&paths[0]), before);
 }
@@ -306,8 +306,7 @@ fn a_disk_that_fails_meanwhile_leaves_the_log_as_it_was() {
     }
 }
 
-/// After a log is closed, another process may open its folder, and must not find new files of this
-/// process.
+/// A closed log must not create files, because another process may have opened its folder.
 #[test]
 fn a_closed_log_compresses_nothing() {
     let disk = MemoryDisk::new();
@@ -362,7 +361,8 @@ fn a_disk_that_is_full_of_segments_gets_room_again_without_losing_any() {
     let (log, _) = open(&disk, options.clone());
     let used = |disk: &MemoryDisk| disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>();
     append(&log, samples(900)).expect("appended");
-    // There is no room for another uncompressed segment, but there is for a compressed one.
+    // The free space is too small for another uncompressed segment, but large enough for a compressed
+    // segment.
     disk.limit(used(&disk) + 50_000);
     assert!(log.can_compress(RaftIndex(900)) && log.is_short_of_room());
     let stored = read_good(&log);

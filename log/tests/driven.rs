@@ -207,8 +207,8 @@ fn a_crash_before_the_turn_loses_what_was_not_acknowledged_and_nothing_else() {
         let crashed = driven.disk.crash(seed);
         driven.disk.take_trace();
         let Driven { disk, log, driver, answers, .. } = driven;
-        // Whether the log or its driver is dropped first, neither drop writes to the disk or calls
-        // a callback.
+        // The log and its driver are dropped in either order. In both cases, nothing is written to the disk and
+        // no callback is called.
         if seed % 2 == 0 {
             drop(driver);
             drop(log);

@@ -16,7 +16,8 @@ const FIRST: &str = "00000000000000000000.log";
 /// record.
 const FIRST_BEHIND_5: &str = "00000000000000000000-00000000000000000006.log";
 
-/// Returns batches of 2 records, and one blank entry. There are about six in a segment.
+/// Returns `count` batches. Each has 2 records, except for one blank entry. About six batches fit into a
+/// segment.
 fn batches(count: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, 1) } else { records(n, 1, 2, 20) }).collect()
 }
@@ -25,8 +26,8 @@ fn small_segments() -> LogOptions {
     LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
 }
 
-/// Returns a disk with a log of twenty batches, and the batches. Each was acknowledged on its own,
-/// and the log was closed properly.
+/// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
+/// acknowledged separately, and the log was closed properly.
 fn filled() -> (MemoryDisk, Vec<Batch>) {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small_segments());
@@ -151,8 +152,8 @@ fn a_full_disk_refuses_and_goes_on_when_there_is_room_again() {
     append(&log, vec![records(kept, 1, 1, 200)]).expect("appended");
 }
 
-/// Returns the index in `batches` of the batch that a byte of a segment belongs to, or `None` if
-/// the byte is in preallocated space.
+/// Finds the batch that contains the given byte of a segment. Returns its index in `batches`, or `None`
+/// if the byte is in preallocated space.
 fn hit(disk: &MemoryDisk, segment: usize, byte: usize, batches: &[Batch]) -> Option<usize> {
     let mut place = 0;
     for (number, path) in segment_paths(disk).iter().enumerate() {
@@ -310,8 +311,9 @@ fn a_missing_segment_is_reported_and_gone_around() {
     }
 }
 
-/// Returns the offset at which the log begins after the segment with the number `gone` was removed.
-/// The log was never purged, so it begins at 0, or with the second segment if the first is missing.
+/// Returns the first offset of the log after segment number `gone` was removed. The log was never
+/// purged, so this is 0, unless the first segment was removed. In that case, the log begins with the
+/// second segment.
 fn report_start(gone: usize, report: &aklight_log::OpenReport) -> Offset {
     if gone == 0 { report.damaged[0].resume } else { Offset(0) }
 }
@@ -359,8 +361,8 @@ fn an_unfinished_write_is_cut_off_and_not_called_damage() {
 fn a_hole_before_what_vouches_for_it_is_damage_even_without_the_hint() {
     let (disk, batches) = filled();
     let path = segment_paths(&disk).pop().expect("some");
-    // This damages the first batch of the open segment. The later batches were written after the
-    // sync of this one.
+    // This damages the first batch of the open segment. That batch was synced before the later batches were
+    // written, so their headers prove that it had been durable.
     disk.flip_bit(&path, 300);
     for slot in [0, 4096] {
         disk.flip_bit(&dir().join("committed"), (slot + 5) * 8);

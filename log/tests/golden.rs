@@ -121,8 +121,8 @@ impl Script {
             "vote" => wait(|done| self.log().save_vote(words[1].into(), done)),
             "committed" => {
                 self.log().save_committed(words[1].into());
-                // The log's thread writes this text to a file soon, and the call does not wait for
-                // that.
+                // `save_committed` does not wait until the log's thread has written the text to the file, so the test
+                // waits here.
                 let path = dir().join("committed");
                 let is_there = |bytes: Vec<u8>| {
                     bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
@@ -189,8 +189,9 @@ fn every_script_does_to_the_disk_what_it_says() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // If an append does not wait for a sync, the log's thread may write the file `committed` before the
-        // next operation does. Both orders are correct, and the script shows the usual one.
+        // If an append does not wait for a sync, the file `committed` may be written either by the log's thread
+        // or by the next operation. Both are correct, but the script shows only the usual case, so a run that
+        // differs is repeated.
         let mut said = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
             if said != script {

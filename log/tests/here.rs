@@ -47,8 +47,8 @@ impl Answers {
     }
 }
 
-/// A disk on which each write takes `write_us` and each sync `sync_us` microseconds of a manual
-/// clock.
+/// A disk on which each write takes `write_us` microseconds and each sync takes `sync_us` microseconds.
+/// The time passes on a manual clock.
 struct Slow {
     disk: Arc<dyn Disk>,
     clock: Arc<ManualClock>,
@@ -253,8 +253,8 @@ fn what_was_written_here_is_synced_by_the_thread_in_its_time() {
     }
 }
 
-/// Returns a log with one record. The sync at the end of the interval has begun, but the simulated
-/// disk does not finish it before the test calls `release_syncs`.
+/// Returns a log with one record and a sync in progress. The sync began when the sync interval ended.
+/// The simulated disk blocks it until the test calls `release_syncs`.
 fn with_a_held_sync() -> (MemoryDisk, Arc<ManualClock>, Log) {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
@@ -301,7 +301,7 @@ fn whoever_waits_for_a_sync_is_told_of_that_one() {
     let first = save(&log);
     disk.wait_for_held_sync();
     append(&log, record(1)).expect("written meanwhile");
-    // The sync after the running one fails.
+    // The running sync succeeds, but the next sync fails.
     disk.fail("sync", SEGMENT, 1, io::ErrorKind::Other);
     let second = save(&log);
     disk.release_syncs();

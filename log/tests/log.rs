@@ -73,8 +73,7 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
             if let Some(report) = report {
                 assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
                 assert!(report.segments > 3 && report.indexes_rebuilt.is_empty());
-                // The indexes of sealed segments are used, so only the last segment is read
-                // through.
+                // Only the last segment is scanned, because the sealed segments are loaded from their index files.
                 assert!(report.scanned_bytes <= options.segment_bytes);
             }
             log.close();
@@ -127,7 +126,8 @@ fn appends_must_follow_on() {
     long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
     assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
     append(&log, vec![blank(7, 2)]).expect("nothing was appended by the refused ones");
-    // Entries that the log never had do not count as missing.
+    // The log begins at entry 5. A read from entry 0 succeeds, because the log never had the earlier entries
+    // and does not report them as missing.
     let read = log.read_indexes(RaftIndex(0), RaftIndex(9), 1 << 20).expect("read");
     assert_eq!((read.len(), read[0].header.index), (3, RaftIndex(5)));
 }
@@ -353,7 +353,7 @@ fn who_searches_while_the_log_grows_finds_what_came_since() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
-    // One search begins at the start of the log each time. The other one stays in the newest
+    // The search `afar` begins at the start of the log each time. The search `near` stays in the newest
     // segment.
     let (mut afar, mut near) = (log.topic_search(&rare), log.topic_search(&rare));
     for index in 0..300 {
@@ -464,8 +464,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     log.close();
     let (log, _) = open(&disk, small());
     assert_eq!(log.expired(&hour), None);
-    // The age of records grows with the time between later records, whatever the clock showed
-    // before.
+    // Older records age as new records are appended, by the time that passes between the new records. The
+    // earlier jumps of the clock do not affect this.
     for minute in 0..70 {
         wave(&log, NOW_US + minute * 60 * 1_000_000);
     }

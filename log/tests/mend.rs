@@ -18,8 +18,8 @@ fn small_segments() -> LogOptions {
     LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
 }
 
-/// Returns batches of 2 records, and some blank ones, in the terms 1 to 4. There are about six in a
-/// segment.
+/// Returns `count` batches in the terms 1 to 4. Most have 2 records, and some are blank. About six
+/// batches fit into a segment.
 fn batches(count: u64) -> Vec<Batch> {
     let batch = |n: u64| match n % 7 {
         4 | 5 => blank(n, 1 + n / 6),
@@ -28,8 +28,8 @@ fn batches(count: u64) -> Vec<Batch> {
     (0..count).map(batch).collect()
 }
 
-/// Returns a disk with a log of twenty batches, and the batches. Each was acknowledged on its own,
-/// and the log was closed properly.
+/// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
+/// acknowledged separately, and the log was closed properly.
 fn filled() -> (MemoryDisk, Vec<Batch>) {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small_segments());
@@ -57,13 +57,14 @@ fn lacks(disk: &MemoryDisk) -> MendReport {
     mend_with(disk, &[]).expect("read through")
 }
 
-/// Returns the entries of a hole from a copy, with the entries directly before and after the hole.
+/// Returns the entries from `copy` that fill a gap (`hole`) in the log, together with the entries
+/// directly before and after the gap.
 fn run_for(hole: &Damage, copy: &[Batch]) -> Vec<Batch> {
     let range = hole.from_index.0.saturating_sub(1)..=hole.resume_index.0;
     copy.iter().filter(|batch| range.contains(&batch.header.index.0)).cloned().collect()
 }
 
-/// Returns the entries of every hole.
+/// Returns the entries from `copy` that fill each gap in `report`.
 fn runs_for(report: &MendReport, copy: &[Batch]) -> Vec<Vec<Batch>> {
     report.left.iter().map(|hole| run_for(hole, copy)).collect()
 }
@@ -257,8 +258,8 @@ fn an_acknowledged_end_that_is_gone_is_named_and_mended() {
                 term: Term(4),
             });
             assert_eq!(report.lost_end, expect, "cut at {left}, round {round}");
-            // The log still names its last acknowledged entry as its end, because votes depend on
-            // that.
+            // The log's bounds still end at the last acknowledged entry, although that entry may be lost. Raft votes
+            // depend on this.
             assert_eq!(log.bounds().last, Some((Term(4), RaftIndex(19))));
             lost_ends += usize::from(expect.is_some());
         }
@@ -358,7 +359,7 @@ fn entries_without_records_are_missed_though_nothing_is_left_of_the_log() {
     }
     let forgetful = disk.kill();
     mend_and_check(&disk, &healthy, "all is missing");
-    // Later entries do not hide that the first ones are missing.
+    // The first entries must still be reported as missing after a later entry is appended.
     let (log, _) = open(&forgetful, small_segments());
     append(&log, vec![blank(3, 1)]).expect("appended");
     let all: Vec<_> = healthy.iter().cloned().chain(read_all(&log).0).collect();
@@ -412,8 +413,8 @@ fn an_end_that_a_later_leader_replaced_is_mended_with_what_took_its_place() {
     disk.cut(&paths[paths.len() - 2], 280);
     let lost = lacks(&disk).lost_end.expect("lost");
     let from = lost.from_index.0;
-    // The repair gets all lost entries except the last, and none of a later term. With them, the log
-    // would not be as up to date as the last entry that it acknowledged.
+    // The repair is given all lost entries except the last, and no entry of a later term. It must fail,
+    // because the repaired log would end before the last acknowledged entry.
     let all = run_for(&lacks(&disk).left[0], &healthy);
     let short = mend_with(&disk, &[all[..all.len() - 1].to_vec()]);
     assert!(matches!(short, Err(MendError::FallsShort { lost: l, .. }) if l == lost), "{short:?}");
@@ -518,8 +519,9 @@ fn what_does_not_fit_is_refused_and_nothing_changes() {
     mend_and_check(&disk, &healthy, "after all that");
 }
 
-/// Tests a hole at each position of a log. The log's last entries exist on no other broker, because
-/// a later leader has replaced them. The first replaced entry is before the hole, in it, or after it.
+/// Tests a gap (hole) at each position of a log. The log's last entries exist on no other broker,
+/// because a later leader has replaced them. The first replaced entry may lie before, inside or after
+/// the gap.
 #[test]
 fn what_a_later_leader_replaced_around_a_hole_goes() {
     let (disk, healthy) = filled();

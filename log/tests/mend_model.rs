@@ -39,12 +39,13 @@ impl Dice {
     }
 }
 
-/// The entries that a log has, and the entries that were committed. Both lists begin with the same
-/// entries. The last committed entries were added by a later leader.
+/// The entries that a log has (`own`), and the entries that were committed (`committed`). The two lists
+/// share a prefix. After the prefix, `committed` continues with entries of a later leader.
 struct Story {
     own: Vec<Batch>,
     committed: Vec<Batch>,
-    /// The first index at which the entries of `own` were never committed.
+    /// The first index at which the two lists differ. From this index on, the entries of `own` were never
+    /// committed.
     parting: u64,
 }
 
@@ -97,7 +98,7 @@ fn damage(disk: &MemoryDisk, dice: &mut Dice) {
     }
 }
 
-/// Returns the entries that a broker requests from a peer and gets (see
+/// Returns the entries that a broker would receive when it asks a peer for its missing entries (see
 /// `store/src/cluster/mend.rs`).
 fn given(
     lacking: &MendReport,

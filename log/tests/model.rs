@@ -5,10 +5,10 @@
 //! crash, the log must hold all acknowledged entries and a prefix of the others. Its offsets must
 //! have no gaps, and it must not report damage.
 //!
-//! If entries are acknowledged when they are written, a power loss may take any part of what was
+//! If entries are acknowledged before they are synced, a power loss may destroy any part of what was
 //! written after the last sync. Then the log must hold everything up to that sync, and report the
-//! entries that it knows to be lost. It must be complete again after it was mended with the entries
-//! of another broker.
+//! entries that it knows to be lost. After a repair with the entries of another broker, the log must be
+//! complete again.
 
 mod support;
 
@@ -25,9 +25,9 @@ use support::*;
 enum Step {
     /// Appends batches, and waits for the answer. Each batch is given as (records, payload bytes).
     Append(Vec<(u32, usize)>),
-    /// Truncates the log. The number says how many 256ths of its entries remain.
+    /// Truncates the log. The value is the fraction of the entries that remains, in units of 1/256.
     Truncate(u8),
-    /// Purges the log. The number says how many 256ths of its entries are removed.
+    /// Purges the log. The value is the fraction of the entries that is removed, in units of 1/256.
     Purge(u8),
     PurgePast(u8),
     Vote(u8),
@@ -40,8 +40,8 @@ enum Step {
     Lose(u64),
     /// Appends batches, and simulates a power loss before anything is acknowledged.
     AppendAndCrash(Vec<(u32, usize)>, u64),
-    /// Makes the n-th disk operation of a kind fail. Then the power is lost, or only the process
-    /// dies.
+    /// Makes the n-th disk operation of the given kind fail. Then simulates either a power loss or a crash
+    /// of the process alone.
     Fault {
         kind: &'static str,
         after: usize,
@@ -115,7 +115,7 @@ impl Model {
         Offset(self.entries[..entry].iter().map(|batch| u64::from(batch.header.records)).sum())
     }
 
-    /// Returns the kept entries, as another broker has them.
+    /// Returns the entries that are not purged, as another broker would have them.
     fn batches(&self) -> Vec<Batch> {
         let batch = |at: usize| {
             let mut batch = self.entries[at].clone();
@@ -239,8 +239,8 @@ impl World {
         (after, done)
     }
 
-    /// Opens the log that a power loss has left. The log must match the model up to some entry. If
-    /// it reports that earlier entries are missing, they are restored from another broker.
+    /// Simulates a power loss and opens the log again. The log must match a prefix of the model. If the log
+    /// reports gaps within that prefix, the missing entries are restored from another broker.
     fn lose(&mut self, seed: u64, mut model: Model) -> Model {
         let disk = self.disk.crash(seed);
         self.log.close();

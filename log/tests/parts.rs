@@ -1,4 +1,4 @@
-//! Tests how parts of large batches are read without the rest of them.
+//! Tests that a part of a large batch can be read without reading the whole batch.
 
 mod support;
 
@@ -11,12 +11,11 @@ use support::*;
 
 const TOPICS: u64 = 300;
 
-/// Returns a batch whose records use many topics in turn, and that is long enough to have several
-/// parts.
+/// Returns a batch that is long enough to have several parts. Its records cycle through many topics.
 fn large(index: u64, records: u32) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in 0..u64::from(records) {
-        // Every tenth record has the topic that occurs in all parts.
+        // Every tenth record has the topic `t/0`, so this topic occurs in every part of the batch.
         let topic = format!("t/{}", if n % 10 == 0 { 0 } else { n % TOPICS });
         let payload = vec![b'a' + (n % 26) as u8; 60 + (n % 7) as usize];
         let record =

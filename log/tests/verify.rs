@@ -1,5 +1,5 @@
-//! Tests the check of a log's folder. It reads everything and changes nothing, and it reports all
-//! problems and nothing else.
+//! Tests the check of a log's folder (`verify`). The check must read everything without changing
+//! anything. It must report every real problem, and no false ones.
 
 mod support;
 
@@ -295,8 +295,8 @@ fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
                 let disk = Meddled { disk, opened: AtomicUsize::new(0), at, meddle };
                 let expect = usize::from(is_damaged);
                 if kind < 2 && !grows {
-                    // One pass is enough to find out that the entries were removed and are not
-                    // damaged.
+                    // A single pass is enough to recognize that the missing entries were removed on purpose, so no
+                    // damage is reported.
                     let walk = Entries::open(&disk, dir()).expect("there is a log");
                     let problems: Vec<_> = walk.filter_map(Result::err).collect();
                     assert_eq!(problems, [], "{kind} at {at}");

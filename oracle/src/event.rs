@@ -1,8 +1,8 @@
 //! The events that a test harness reports: what clients send and receive, and what the replicas hold in the end.
 //!
-//! The events of one client come in the order in which that client saw them, and a request comes before its reply. The
-//! events of different clients may come in any order, with one exception: if a client does something because of what
-//! another client was told, the reply to that other client comes first.
+//! The events of one client come in the order in which that client saw them, and a request comes before
+//! its reply. The events of different clients may come in any order, with one exception: if client A
+//! acts because of a reply that client B received, that reply comes before A's action.
 
 use std::fmt;
 
@@ -18,8 +18,8 @@ pub struct RecordId(pub u64);
 impl RecordId {
     const FOREIGN: u64 = 1 << 63;
 
-    /// Returns an id, made from a digest of the content, for a record that the test harness did not produce. Such a
-    /// record must keep its content and its position. Nothing more is known about it.
+    /// Returns an id for a record that the test harness did not produce. The id is made from a digest of the
+    /// record's content. The oracle can check only that such a record keeps its content and its position.
     #[must_use]
     pub const fn foreign(digest: u64) -> Self {
         Self(digest | Self::FOREIGN)
@@ -42,9 +42,9 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// The name (producer and sequence number) of a record that is sent by PRODUCE_ONCE. This command stores a record
-/// only once, even if it is sent again. The oracle does not keep the name, because the record's own number
-/// identifies the record. A producer that sends the same name again uses the same [`RecordId`].
+/// The producer and the sequence number of a record that is sent by PRODUCE_ONCE. This command stores a
+/// record only once, even if it is sent again. The oracle does not store this pair, because a record
+/// that is sent again keeps its [`RecordId`], which is enough to identify it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Once {
     /// The number of the producer.
@@ -71,7 +71,7 @@ pub struct Seen {
     pub partition: PartitionId,
     /// The offset in the partition.
     pub offset: Offset,
-    /// The record whose number the payload contains.
+    /// The id of the record, taken from its payload.
     pub record: RecordId,
     /// The number that the test harness gave to the record's key.
     pub key: u32,
@@ -88,8 +88,8 @@ pub enum Event {
         record: RecordId,
         /// The connection. A new connection has a new number.
         connection: u32,
-        /// The number of the record's key; records of one connection with one key keep their order. 0 for a record
-        /// without a key.
+        /// The number of the record's key, or 0 if the record has no key. Records that share a connection and a
+        /// key must keep their order.
         key: u32,
         /// The number of the record's topic.
         topic: u16,
@@ -200,8 +200,8 @@ pub enum Event {
         /// The time of the event.
         at_us: u64,
     },
-    /// At the end of the run: the records of a replica begin here. A `Stored` event follows for each record in order,
-    /// and then `CopyEnds`.
+    /// Marks the start of a replica's contents, which are reported at the end of the run. It is followed by
+    /// one `Stored` event for each record, in order, and then by `CopyEnds`.
     CopyBegins {
         /// The broker that holds the replica.
         broker: BrokerId,
@@ -210,14 +210,14 @@ pub enum Event {
         /// The first offset that the replica holds. Earlier records were removed by retention.
         start: Offset,
     },
-    /// At the end of the run: a replica holds a record.
+    /// Reports one record that a replica holds at the end of the run.
     Stored {
         /// The broker that holds the replica.
         broker: BrokerId,
         /// The record and its position.
         seen: Seen,
     },
-    /// At the end of the run: the records of a replica end here.
+    /// Marks the end of a replica's contents, which are reported at the end of the run.
     CopyEnds {
         /// The broker that holds the replica.
         broker: BrokerId,

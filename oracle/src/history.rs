@@ -1,6 +1,7 @@
 //! The data that all checks (invariants) use: the records that were sent, and the record that was seen at each offset.
 //!
-//! An acknowledgement counts as seeing the record, because it tells the producer the record's offset.
+//! The history also treats a record as seen at an offset when the record is acknowledged, because the
+//! acknowledgement gives that offset.
 
 use std::collections::BTreeMap;
 
@@ -46,9 +47,9 @@ pub struct Counts {
     pub refused: u64,
     /// Answers that leave open whether the record is stored.
     pub unknown: u64,
-    /// Records that persistent consumers were sent, repeats counted.
+    /// The number of records delivered to persistent consumers, including repeated deliveries.
     pub delivered: u64,
-    /// Records that readers were sent.
+    /// The number of records that readers received.
     pub read: u64,
 }
 

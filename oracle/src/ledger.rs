@@ -9,8 +9,8 @@ use aklight_common::Offset;
 
 use crate::RecordId;
 
-/// The number of offsets in a page. It is large enough to keep the map small, and small enough that a page for a single
-/// offset is cheap.
+/// The number of offsets in a page. It is large enough to keep the map of pages small, and small enough
+/// that a nearly empty page wastes little memory.
 const CHUNK: u64 = 4096;
 
 const NOTHING: RecordId = RecordId(u64::MAX);

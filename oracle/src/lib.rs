@@ -12,8 +12,8 @@
 //! The oracle uses no clock, disk or network, so a test can make up a history. A record takes about 32 bytes of memory,
 //! and one more bit for each consumer that gets it, so the history of an hour fits into memory.
 //!
-//! The harness must give each record a unique number and write that number into the payload. It must report an outcome
-//! as unknown if it does not know it, and only then.
+//! The harness must give each record a unique number and write that number into the payload. It must
+//! report an outcome as unknown exactly when it cannot tell whether the record was stored.
 
 mod event;
 mod history;

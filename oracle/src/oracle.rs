@@ -48,8 +48,8 @@ impl Oracle {
         self.history.counts()
     }
 
-    /// Runs the final checks, after the copies of all replicas were reported. Returns the violations, and the number of
-    /// further violations that were only counted.
+    /// Runs the final checks. Call this after the contents of all replicas have been reported. Returns the
+    /// list of violations, and the number of further violations that did not fit into the list.
     #[must_use]
     pub fn finish(mut self) -> (Vec<Violation>, u64) {
         for invariant in &mut self.invariants {

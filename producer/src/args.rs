@@ -100,8 +100,9 @@ pub enum WatchWhen {
     Off,
 }
 
-/// The default maximum size of the spool, the folder for samples that are not sent yet. It holds one day of the
-/// producer's own samples (four a second, about 190 bytes each), or ten minutes with fifty containers.
+/// The default maximum size of the spool, the folder for samples that are not sent yet. This is enough
+/// for one day of the producer's own samples (four a second, about 190 bytes each). With fifty watched
+/// containers, it is enough for ten minutes.
 const SPOOL_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// A list of brokers, as one value of one flag.

@@ -11,8 +11,8 @@
 //! written as soon as the disk accepts samples again. If there is no more room, the oldest samples are dropped and
 //! counted.
 //!
-//! Invariant: `sending`, the samples that were read from disk to be sent next, have the lowest sequence numbers. Then
-//! follow the other samples on disk, and then those in `memory`.
+//! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
+//! sent next. The other samples on disk come after them, and the samples in `memory` come last.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use tracing::{info, warn};
 use crate::outgoing::Outgoing;
 use crate::spool::Spool;
 
-/// The maximum number of samples kept in memory without a disk: two hours of four samples a second, about 10 MiB.
+/// The maximum number of samples that are kept in memory while they cannot be written to disk. At four
+/// samples a second, this is enough for two hours. The samples take about 10 MiB.
 pub const MEMORY_RECORDS_MAX: usize = 32_768;
 
 /// The samples that still have to be sent to a broker.
@@ -134,8 +135,8 @@ impl Backlog {
         }
     }
 
-    /// Writes samples that were sent but not yet answered to disk, so that they survive the end of this process.
-    /// Returns whether they are on disk.
+    /// Saves the sent but unanswered samples on disk, so that they survive the end of this process. Returns
+    /// whether they are on disk.
     pub fn keep_sent(&mut self, records: &[Outgoing]) -> bool {
         let Some(spool) = &mut self.spool else { return false };
         let kept = spool.keep_sent(records);

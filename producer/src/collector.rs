@@ -1,16 +1,17 @@
-//! Collectors: the child processes that measure CPU, memory, disks and containers, and the parent's side of their
-//! pipes.
+//! Collectors: the child processes that measure CPU, memory, disks and containers. This module also has
+//! the code with which the parent reads their pipes.
 //!
-//! A collector is forked and does not execute a new program. It shares the parent's program and what the parent found
-//! out about control groups. At every tick (once a second by default) it measures and writes one sample, terminated by
-//! a newline, into its pipe. The collector for containers ([`crate::docker`]) writes records of several kinds and packs
-//! several of them into one write. A write of at most `PIPE_BUF` bytes is atomic (pipe(7)). Both ends of the pipe are
-//! `O_NONBLOCK`, so a full pipe never blocks the collector: the sample is dropped and counted.
+//! A collector is forked and does not execute a new program. So it inherits the parent's code and the
+//! parent's information about control groups. At every tick (once a second by default) it takes one
+//! sample and writes it into its pipe as one line. The collector for containers ([`crate::docker`])
+//! writes records of several kinds and packs several of them into one write. A write of at most
+//! `PIPE_BUF` bytes is atomic (pipe(7)). Both ends of the pipe are `O_NONBLOCK`, so a full pipe never
+//! blocks the collector: the sample is dropped and counted.
 //!
-//! No collector outlives its parent. When the parent dies, the kernel kills its children (`PR_SET_PDEATHSIG`). If the
-//! parent dies before a new child has requested this, the child notices that its parent process has changed, and exits.
-//! In addition, a pipe without a reader reports an error. When a child dies, the parent reads the end of the pipe and
-//! gets SIGCHLD.
+//! No collector outlives its parent. When the parent dies, the kernel kills its children
+//! (`PR_SET_PDEATHSIG`). If the parent dies before a new child has requested this, the child notices
+//! that its parent process has changed, and exits. In addition, a pipe without a reader reports an
+//! error. When a child dies, the parent gets end-of-file on the pipe and receives SIGCHLD.
 //!
 //! Forking copies only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
 //! therefore refuses if the process has more than one thread.
@@ -54,8 +55,9 @@ const SLEEP_MS_MAX: u64 = 60_000;
 /// (pipe(7)).
 const PIPE_READ_BYTES: usize = 64 * 1024;
 
-/// The capacity of the pipe of the process that watches containers. It holds ten measurements of fifty running
-/// containers, in case a busy machine delays the parent. It is the maximum for a process without privileges (pipe(7)).
+/// The capacity, in bytes, of the container collector's pipe. This is enough for ten measurements of
+/// fifty running containers, in case a busy machine delays the parent. It is also the largest capacity
+/// that an unprivileged process may set (pipe(7)).
 const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
 
 /// The kind of a collector, a process that measures.
@@ -247,8 +249,8 @@ fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     close_all_but(pipe);
     SigSet::empty().thread_set_mask()?;
-    // Ctrl-C sends SIGINT to all processes in the terminal's group. The child ignores it, because the parent ends its
-    // children in its own order.
+    // Ctrl-C sends SIGINT to all processes in the terminal's group. The child ignores the signal, because
+    // the parent decides when and in which order its children end.
     //
     // SAFETY: `SigIgn` installs no function as a handler, and no code in this process depends on the handler that it
     // replaces.
@@ -259,9 +261,9 @@ fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes the files that this process has inherited, such as the connection to the broker, the spool's lock file and
-/// the pipes of other collectors. Otherwise it would keep them open after the parent's death. Only `pipe` and the
-/// standard streams stay open.
+/// Closes the files that this process has inherited, such as the connection to the broker, the spool's
+/// lock file and the pipes of other collectors. Otherwise these files would stay open after the parent's
+/// death. Only `pipe` and the standard streams stay open.
 fn close_all_but(pipe: &OwnedFd) {
     const FIRST_BEHIND_STDERR: libc::c_int = 3;
     let kept = pipe.as_raw_fd();
@@ -286,8 +288,9 @@ fn line(sample: &Sample) -> Vec<u8> {
     line
 }
 
-/// Runs a collector: waits until it is time to measure, measures and writes lines. The first lines are written one
-/// interval after the start, and further ones every `every_us` microseconds.
+/// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The
+/// first lines are written `plan.interval_us` microseconds after the start, and further lines every
+/// `every_us` microseconds.
 fn collect(
     collector: Collector,
     plan: &Plan,
@@ -333,7 +336,8 @@ fn write_whole(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Waits for up to `wait_ms`, and returns whether the pipe has lost its reader, because the parent has died.
+/// Waits for up to `wait_ms` milliseconds. Returns `true` if the pipe has lost its reader, which means
+/// that the parent has died.
 fn parent_gone(pipe: &OwnedFd, wait_ms: u64) -> bool {
     // No event is requested, because the kernel always reports the error of a pipe without a reader.
     let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::empty())];
@@ -352,7 +356,7 @@ pub struct Failing {
 }
 
 impl Failing {
-    /// Creates an instance without a failure. `what` is the name for the log.
+    /// Creates an instance that has seen no failure yet. `what` names the measurement in log messages.
     #[must_use]
     pub fn new(what: &'static str) -> Self {
         Self { what, failing: false }

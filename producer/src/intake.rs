@@ -1,8 +1,8 @@
 //! Intake: receives all measurements, from the pipes of the collector processes and from the parent process itself.
 //!
-//! The intake gives a record its topic if the record has none yet, adds it to the records that combine one and five
-//! minutes ([`crate::rollup`]) and passes it to the outbox, which sends it. An invalid line from a collector is logged
-//! and discarded.
+//! The intake assigns a topic to each record that has none yet. It includes the record in the one-minute
+//! and five-minute summaries ([`crate::rollup`]). Then it passes the record to the outbox for sending.
+//! An invalid line from a collector is logged and discarded.
 
 use aklight_common::metrics::Metric;
 use tracing::warn;
@@ -67,7 +67,8 @@ impl Intake {
         self.tally.containers = 0;
     }
 
-    /// Sends the rollups (records that combine one or five minutes) whose period is over, even if no later sample came.
+    /// Sends the rollups (one-minute and five-minute summaries) whose period is over, even if no later
+    /// sample has arrived.
     pub fn close_rollups(&mut self, wall_ms: u64) {
         for record in self.rollups.take_ended(wall_ms) {
             self.outbox.submit(record);

@@ -1,18 +1,21 @@
-//! AKLight's producer: measures what a container or a machine uses, once a second, and sends it to a broker.
+//! AKLight's producer: measures the resource use of a container or a machine once a second, and sends
+//! the samples to a broker.
 //!
-//! The producer has up to five processes. The parent ([`supervisor`]) forks the collectors ([`collector`]) before
-//! anything else is started. One collector reads CPU use, one memory use, one how full disks are, and one watches the
-//! containers of Docker or Podman ([`docker`]). Each writes into a pipe. The parent itself measures disk and network
-//! traffic, and the CPU time and memory that all these processes use. The kernel's files are read by [`readings`], and
-//! each result is a [`sample`].
+//! The producer has up to five processes. The parent ([`supervisor`]) forks the collectors
+//! ([`collector`]) before anything else is started. There is one collector each for CPU use, memory use,
+//! disk space, and the containers of Docker or Podman ([`docker`]). Each writes into a pipe. The parent
+//! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
+//! own processes. The kernel's files are read by [`readings`], and each result is a [`sample`].
 //!
-//! All samples go to the [`intake`], which adds one record per minute and one per five minutes ([`rollup`]). Every
-//! record then goes to the [`outbox`]. It is sent directly if a broker is connected. Otherwise it waits in the
-//! [`backlog`] and its [`spool`] on disk. Each record has its own number ([`sender`]), so that it is stored exactly
-//! once even if a broker, the connection or the producer fails.
+//! All samples go to the [`intake`], which adds summary records for every minute and every five minutes
+//! ([`rollup`]). Every record then goes to the [`outbox`]. It is sent directly if a broker is connected.
+//! Otherwise it waits in the [`backlog`] and its [`spool`] on disk. Each record has its own number
+//! ([`sender`]), so that it is stored exactly once even if a broker, the connection or the producer
+//! fails.
 //!
-//! Deliberately left out: threads and an async runtime in the process that forks (the container collector has a
-//! runtime, but does not fork); anything that would change a container; and smoothing of the measured values.
+//! By design, the process that forks has no extra threads and no async runtime. (The container collector
+//! has a runtime, but does not fork.) The producer never changes a container, and does not smooth the
+//! measured values.
 
 pub mod args;
 pub mod backlog;
@@ -46,8 +49,9 @@ use crate::readings::Root;
 use crate::readings::cgroup::Groups;
 use crate::supervisor::{Ended, Supervisor};
 
-/// Runs a producer until SIGTERM or SIGINT. The process must have only one thread, because this function forks. It must
-/// run nothing else, because this function handles all of its signals and child processes.
+/// Runs a producer until SIGTERM or SIGINT. The process must have only one thread, because this function
+/// forks. The process must run nothing else, because this function takes over all signal handling and
+/// all child processes.
 ///
 /// # Errors
 /// When the settings are wrong, the collectors cannot be forked, or another producer uses the same spool folder.
@@ -57,7 +61,8 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     private::close(&settings.spool_dir, spool::is_ours);
     let own = Root::system();
     let mut groups = Groups::find(&own);
-    // A user who mounts all of the host's files wants to measure the host and not this container.
+    // If the host's whole file tree is mounted, the producer measures the host instead of its own container,
+    // because that is the purpose of such a mount.
     let host = &settings.disks.host;
     let root = if host.host_name().is_some() {
         groups.container = false;

@@ -9,13 +9,14 @@
 //! lost, the outbox writes these samples to the spool, a folder on disk. The link sends them again after it has
 //! reconnected. If this process dies before that, the next process sends them.
 //!
-//! The link uses one sender name ([`crate::sender`]) at a time. It changes to the name of the next sender when all
-//! records of the current one are answered. A broker refuses a record whose sequence is too old. This happens only if
-//! another process uses the same sender name. The sender's records are then sent again under a new name, so that none
-//! is lost.
+//! The link uses one sender name ([`crate::sender`]) at a time. It changes to the name of the next
+//! sender when all records of the current one are answered. A broker refuses a record whose sequence
+//! number is too old. This happens only if another process uses the same sender name. The outbox then
+//! sends that sender's records again under a new name, so that none is lost.
 //!
-//! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`], so that the sequence number of a
-//! sample that is sent again after a restart is never too old for the broker to recognize it.
+//! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`]. So if a sample is
+//! sent again after a restart, its sequence number is still recent enough for the broker to detect a
+//! duplicate.
 
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
@@ -33,10 +34,11 @@ use crate::sample::mark_late;
 use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A broker
-/// detects duplicates only within a window of recent sequence numbers. This limit is about half of that window, and
-/// [`SEGMENT_SPAN_MAX`] is the other half. The limit also bounds the unanswered samples to about a megabyte, or one
-/// measurement of four hundred running containers. Further samples are marked as late and wait.
+/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A
+/// broker detects duplicates only within a window of recent sequence numbers. This limit is about half
+/// of that window, and [`SEGMENT_SPAN_MAX`] is the other half. The limit also keeps the unanswered
+/// samples to about a megabyte, which is enough for one measurement of four hundred running containers.
+/// Further samples are marked as late and wait.
 pub const IN_FLIGHT_SPAN_MAX: u64 = 4000;
 
 const _: () = assert!(SEGMENT_SPAN_MAX + IN_FLIGHT_SPAN_MAX <= SEQUENCE_WINDOW);
@@ -79,8 +81,8 @@ impl Outbox {
             name: name.to_owned(),
             registered: sender.clone(),
             sender,
-            // New records get higher sequence numbers than all waiting records. Sequence numbers therefore keep
-            // increasing even across records that earlier processes left under other sender names.
+            // New records get higher sequence numbers than all waiting records. This includes the records that
+            // earlier processes left under other sender names, so the numbers always increase.
             next_sequence: backlog.last_sequence() + 1,
             backlog,
             in_flight: BTreeMap::new(),
@@ -168,8 +170,8 @@ impl Outbox {
 
     /// Handles a new connection to a broker. [`ProducerLink`] has already logged which broker it is.
     fn connected(&mut self) {
-        // The number of lost samples is logged now, because it is final: the waiting samples can be sent, so no more of
-        // them are lost.
+        // The number of lost samples is logged only now, because it has stopped growing: with a connection, the
+        // waiting samples can be sent and need not be dropped.
         let lost = self.backlog.take_lost();
         if lost > 0 {
             warn!("{lost} samples were lost while no broker accepted them: there was no more room");
@@ -196,9 +198,9 @@ impl Outbox {
         }
     }
 
-    /// Replaces the connection's current sender name with a new name in all records, because another process uses the
-    /// current name too. Records that were sent and not answered are sent again under the new name, once all replies
-    /// for the old name have arrived.
+    /// Switches to a new sender name, because another process uses the connection's current name too. All
+    /// records with the old name get the new name. The unanswered records are sent again under the new name,
+    /// once all replies for the old name have arrived.
     fn leave_name(&mut self) {
         let left = self.registered.clone();
         if !self.in_flight.values().any(|sent| sent.record.sender == left) {
@@ -272,8 +274,8 @@ impl Outbox {
         None
     }
 
-    /// Writes the samples that were sent and not answered to the spool, a folder on disk, unless they are already
-    /// there. Returns the number of samples that could not be written.
+    /// Saves the sent but unanswered samples in the spool (a folder on disk), unless they are already there.
+    /// Returns the number of samples that could not be written.
     fn keep_in_flight(&mut self) -> u64 {
         let unkept: Vec<Outgoing> = self
             .in_flight

@@ -22,8 +22,8 @@ pub struct Record {
 pub struct Tally {
     /// The number of containers that the collector watches.
     pub containers: u64,
-    /// The number of samples that were dropped because the pipe to the parent process was full, since the collector was
-    /// started.
+    /// The number of samples that the collector has dropped since its start because the pipe to the parent
+    /// process was full.
     pub dropped: u64,
     /// The reason why the container engine cannot be queried, or an empty string if the engine answers.
     pub engine_error: String,
@@ -39,7 +39,7 @@ pub enum Said {
 }
 
 impl Record {
-    /// Whether the record is a sample, and not the description or an event of a container.
+    /// Whether the record is a sample. Descriptions of containers and container events are not samples.
     #[must_use]
     pub fn is_sample(&self) -> bool {
         self.topic.starts_with("metrics/")
@@ -65,7 +65,8 @@ pub fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
     out.push(b'\n');
 }
 
-/// Encodes the statistics of the process that watches containers as one line for the pipe to its parent.
+/// Encodes the statistics of the container collector as one line. The collector writes this line into the
+/// pipe to its parent process.
 #[must_use]
 pub fn tally_line(tally: &Tally) -> Vec<u8> {
     let mut line = Vec::new();
@@ -73,8 +74,8 @@ pub fn tally_line(tally: &Tally) -> Vec<u8> {
     line
 }
 
-/// Parses a line from the pipe of the process that watches containers, without its newline. Returns `None` if the line
-/// is not valid.
+/// Parses a line from the pipe of the process that watches containers. `line` must not include the newline.
+/// Returns `None` if the line is not valid.
 #[must_use]
 pub fn parse_line(line: &[u8]) -> Option<Said> {
     let at = line.iter().position(|byte| *byte == b'\t')?;

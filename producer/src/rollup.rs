@@ -2,22 +2,25 @@
 //!
 //! The topics are `rollup/1m/{topic of the samples}` and `rollup/5m/…`.
 //!
-//! Every sample is added to its rollup before it is sent. A rollup is therefore complete even if no broker could accept
-//! its samples. A one-minute rollup is closed by the first sample of another minute. If no more samples come, it is
-//! closed shortly after the end of its minute. A topic without samples then uses no memory.
+//! Every sample is added to its rollup before it is sent. A rollup is therefore complete even if no broker
+//! could accept its samples. A one-minute rollup is closed by the first sample of another minute. If no more
+//! samples come, it is closed shortly after the end of its minute. A topic without samples then uses no
+//! memory.
 //!
-//! A five-minute rollup is made from its one-minute rollups. It is closed one sample later than the last of them, so
-//! that the two records are not sent at the same time. There is no five-minute record for the periods in which the
-//! producer starts or stops, because it would be incomplete. Readers use the one-minute records of these periods, which
-//! two processes may have sent.
+//! A five-minute rollup is made from its one-minute rollups. It is closed one sample later than its last
+//! one-minute rollup, so that the two records are not sent at the same time. There is no five-minute record
+//! for the periods in which the producer starts or stops, because it would be incomplete. For these periods,
+//! readers use the one-minute records, which may come from two producer processes.
 //!
-//! If a metric has two directions (such as received and sent), its value is the sum of both. The rollup also contains
-//! each direction by itself. A chart of a day can then show the same lines as a chart of five minutes.
+//! If a metric has two directions (such as received and sent), its value is the sum of both. The rollup also
+//! contains each direction by itself. A chart of a day can then show the same lines as a chart of five
+//! minutes.
 //!
-//! Invariant: each topic has at most one open rollup of each length, and there are at most [`TOPICS_MAX`] topics.
+//! Invariant: each topic has at most one open rollup of each length, and there are at most [`TOPICS_MAX`]
+//! topics.
 //!
-//! Limitations: a minute in which the producer was restarted has two records, which must be weighted by `count`. If the
-//! producer was killed, the record for the part of the minute before that is missing.
+//! Limitations: a minute in which the producer was restarted has two records, which must be weighted by
+//! `count`. If the producer was killed, the first of these two records is missing.
 
 use aklight_common::metrics::Metric;
 use std::collections::HashMap;
@@ -41,15 +44,16 @@ const FIVE: Length = Length { name: "5m", ms: 5 * MINUTE.ms };
 /// combined into one record. The delay is needed because the last samples may still wait in a pipe.
 const GRACE_MS: u64 = 2_000;
 
-/// The maximum number of topics whose samples are combined, at about 500 bytes each. It is enough for 1,024 containers
-/// with ten metrics each.
+/// The maximum number of topics whose samples are combined into rollups. Each topic takes about 500 bytes of
+/// memory. The limit is enough for 1,024 containers with ten metrics each.
 pub const TOPICS_MAX: usize = 12_288;
 
 /// The unfinished rollups of all topics. A rollup combines the samples of one or five minutes.
 #[derive(Debug, Default)]
 pub struct Rollups {
     open: HashMap<String, Open>,
-    /// The start of the five-minute period of the first sample. Five-minute records are made only for later periods.
+    /// The start of the five-minute period that contains the producer's first sample. That period is
+    /// incomplete, so five-minute records are made only for later periods.
     started_ms: Option<u64>,
     overflowed: bool,
 }

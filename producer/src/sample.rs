@@ -116,8 +116,8 @@ impl Sample {
         }
     }
 
-    /// Adds the measurement interval to the sample. Used for metrics with a longer interval than the producer's usual
-    /// one.
+    /// Adds the measurement interval to the sample. Used for metrics that are measured less often than the
+    /// producer's other metrics.
     #[must_use]
     pub fn every(self, interval_us: u64) -> Self {
         self.with(INTERVAL, interval_us.div_ceil(1000))
@@ -164,7 +164,7 @@ fn as_f64(value: &Value) -> f64 {
     }
 }
 
-/// Whether a line that a collector process wrote has the form of a sample.
+/// Whether a line from a collector process has the form of a sample.
 #[must_use]
 pub fn is_payload(line: &[u8]) -> bool {
     line.starts_with(b"{\"ts\":") && line.ends_with(b"}")
@@ -222,7 +222,7 @@ pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
     }
 }
 
-/// Adds a field that is already written as JSON to a payload.
+/// Appends `field` to a payload. `field` must already be encoded as JSON.
 fn add(payload: &mut Vec<u8>, field: &str) {
     debug_assert!(is_payload(payload), "{}", payload.escape_ascii());
     payload.pop();

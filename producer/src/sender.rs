@@ -1,14 +1,16 @@
 //! Senders: the names by which a broker distinguishes the processes that send records.
 //!
-//! A broker recognizes a repeated record by its producer id and its sequence number. The name that a user gives a
-//! producer cannot be that id, because it is not unique. Host names such as `localhost` are common, and a cloned
-//! machine has the name, the spool and the clock of its original. If two processes used the same id, the broker would
-//! take records of one for repeated records of the other.
+//! A broker recognizes a repeated record by its producer id and its sequence number. The name that a user
+//! gives a producer cannot be that id, because it is not unique. Host names such as `localhost` are common,
+//! and a cloned machine has the name, the spool and the clock of its original. If two processes used the same
+//! id, the broker would mistake the records of one process for duplicates of the other's records.
 //!
-//! Every process therefore creates a random sender name, `NAME.RANDOM`. This needs no file and no clock. The process
-//! numbers its records from 1 or, if records are left in the spool (the folder for records that are not sent yet), from
-//! the number after the last of them. Records that a process leaves in the spool keep their sender. The next process
-//! sends them first, under the old sender, because a broker may have stored some of them already. If a spool was
+//! Every process therefore creates a random sender name, `NAME.RANDOM`. This needs no file and no clock. The
+//! process numbers its records from 1, unless records are left in the spool (the folder for records that are
+//! not sent yet). In that case, it continues after the highest number in the spool.
+//!
+//! Records that a process leaves in the spool keep their sender name. The next process sends them first. It
+//! uses the old sender name for them, because a broker may have stored some of them already. If a spool was
 //! cloned, its records are therefore stored only once.
 //!
 //! A spool of release 0.1 contains no sender names. Its records were numbered under the producer's name.

@@ -1,6 +1,6 @@
-//! The producer's parent process: one loop that forks the collectors (processes that measure), reads their pipes,
-//! measures disk and network traffic and the CPU time and memory of all processes, and drives the connection to a
-//! broker.
+//! The producer's parent process. It runs one loop, which forks the collectors (processes that measure),
+//! reads their pipes, and drives the connection to a broker. The loop also measures disk traffic and network
+//! traffic, as well as the CPU time and memory use of all the producer's processes.
 //!
 //! ```text
 //!  cpu_collector ─────pipe──┐
@@ -10,13 +10,14 @@
 //!  own measurements ────────────────────────┘
 //! ```
 //!
-//! Only `poll` blocks in the loop. It also returns when a signal arrives and when the next measurement is due. Signals
-//! are blocked and read from a file descriptor (signalfd). The producer therefore also receives them when it has PID 1
-//! in a container, where the kernel applies no default actions. A process with PID 1 also inherits orphaned processes,
-//! so the parent waits for every child that has ended, even if it did not fork it.
+//! The only blocking call in the loop is `poll`. It also returns when a signal arrives and when the next
+//! measurement is due. Signals are blocked and read from a file descriptor (signalfd). The producer therefore
+//! also receives them when it has PID 1 in a container, where the kernel applies no default actions. A process
+//! with PID 1 also inherits orphaned processes, so the parent waits for every child that has ended, including
+//! children that it did not fork.
 //!
-//! A collector that dies is forked again at once, but no sooner than `FORK_DISTANCE_US` after its last fork. Otherwise
-//! a collector that dies at its start would keep a processor busy.
+//! A collector that dies is forked again as soon as `FORK_DISTANCE_US` has passed since its last fork. Without
+//! this delay, a collector that dies at its start would keep a processor busy.
 
 use aklight_common::metrics::Metric;
 use std::os::fd::AsFd;
@@ -58,9 +59,9 @@ const WIND_UP_MS_MAX: u64 = 2_000;
 /// time in steps of 10 ms, and the producer uses less than 10 ms per second.
 const COST_EVERY_US: u64 = 10_000_000;
 
-/// How long the loop waits for the samples of the other collector processes after the first sample has arrived. All
-/// collectors measure at the same time. Because of this wait, their samples are sent, stored, synced and delivered to
-/// consumers together, which takes less CPU.
+/// How long the loop waits for the samples of the other collector processes after the first sample has
+/// arrived. All collectors measure at the same time, so this wait gathers their samples into one batch. A batch
+/// takes less CPU to send, store, sync and deliver to consumers than separate samples do.
 const GATHER_MS: u16 = 20;
 
 /// The maximum duration of one `poll` call. It is only a safeguard, because the next measurement or the connection to
@@ -297,14 +298,14 @@ impl Supervisor {
     fn wind_up(&mut self) -> Result<(), ProducerError> {
         for slot in &self.slots {
             if let Some(child) = &slot.child {
-                // This fails if the collector has died in the meantime, which does not matter.
+                // An error is ignored, because it only means that the collector has already died.
                 let _ = kill(child.pid, Signal::SIGTERM);
             }
         }
         for slot in &mut self.slots {
             if let Some(mut child) = slot.child.take() {
-                // A collector has no signal handler, so SIGTERM ends it at once. Only a suspended collector (SIGSTOP)
-                // does not end before SIGCONT resumes it.
+                // A collector has no signal handler, so SIGTERM ends it at once, unless it is suspended
+                // (SIGSTOP). SIGCONT resumes a suspended collector so that it can end.
                 let _ = kill(child.pid, Signal::SIGCONT);
                 // The disk collector may be blocked until the server of a network file system answers, so the parent
                 // does not wait for it.
@@ -332,7 +333,8 @@ impl Supervisor {
     }
 }
 
-/// Calls `poll`. A signal with a handler interrupts `poll`, which is not an error: the caller then checks for events.
+/// Calls `poll`. If a signal handler interrupts the call, this function returns `Ok`, and the caller checks
+/// for events as usual.
 fn wait_on(fds: &mut [PollFd<'_>], wait: PollTimeout) -> Result<(), Errno> {
     match poll(fds, wait) {
         Ok(_) | Err(Errno::EINTR) => Ok(()),
@@ -355,10 +357,10 @@ fn take_signals() -> Result<SignalFd, Errno> {
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }
 
-/// Creates the outbox, which sends the samples, with its connection to a broker and its folder on disk (the spool). If
-/// the spool cannot be used, the producer still measures, but it loses the samples of a long outage that do not fit
-/// into memory. If another producer uses the spool, the function returns an error, because the user must correct the
-/// settings.
+/// Creates the outbox, which sends the samples. The outbox has a connection to a broker and a folder on disk
+/// (the spool). If another producer uses the spool, the function returns an error, because the user must
+/// correct the settings. If the spool is unusable for any other reason, the producer runs without it. During
+/// a long outage, the producer then loses the samples that do not fit into memory.
 fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError> {
     let spool = match Spool::open(&settings.spool_dir, settings.spool_bytes, &settings.id) {
         Ok(spool) => Some(spool),

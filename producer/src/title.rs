@@ -30,8 +30,8 @@ pub fn set(name: &CStr) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the addresses at which the arguments of this process begin and end in its memory, or `None` if the addresses
-/// are hidden (zero) or there are no arguments.
+/// Returns the start and end addresses of this process's command-line arguments in memory. Returns `None` if
+/// the addresses are hidden (zero) or there are no arguments.
 fn arguments(stat: &str) -> Option<(usize, usize)> {
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(ARG_START_BEHIND_NAME);
@@ -45,10 +45,11 @@ fn overwrite(start: usize, end: usize, name: &[u8]) {
     // variables.
     let kept = name.len().min(end - start - 1);
     let arguments: *mut u8 = std::ptr::with_exposed_provenance_mut(start);
-    // SAFETY: the kernel put the arguments into [start, end) of our stack, which is writable and stays mapped for as
-    // long as the process lives. No Rust object lies there. Only libc and `std::env::args` also know the addresses.
-    // They copy from there at each call and find terminated strings, now shorter ones, at every address that they know.
-    // This is the only thread (checked before each fork), so no other code reads the memory during the write.
+    // SAFETY: the kernel put the arguments into [start, end) of our stack, which is writable and stays mapped
+    // for as long as the process lives. No Rust object lies there. Only libc and `std::env::args` also hold
+    // pointers into this range, and they copy the strings at each call. After the write, each of their pointers
+    // still points to a NUL-terminated string, although a shorter one. This is the only thread (checked before
+    // each fork), so no other code reads the memory during the write.
     unsafe {
         std::ptr::copy_nonoverlapping(name.as_ptr(), arguments, kept);
         std::ptr::write_bytes(arguments.add(kept), 0, end - start - kept);

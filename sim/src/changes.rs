@@ -38,7 +38,8 @@ type ChangeAnswer = Arc<Mutex<Option<bool>>>;
 pub struct Changes {
     dice: Dice,
     last_id: u64,
-    /// The requested changes without an answer yet, each with the number of the broker to start if the change succeeds.
+    /// The requested changes that have no answer yet. A change that adds a broker is stored with the number of
+    /// that broker, which is started if the change succeeds.
     pending: Vec<(ChangeAnswer, Option<u64>)>,
     /// The number of changes that were requested.
     pub asked: u64,
@@ -147,8 +148,8 @@ impl Changes {
     }
 
     /// Removes the machines of removed brokers, once the brokers have ended and no partition needs their votes.
-    /// Restarts each machine that was switched off for a replacement that did not happen. Returns a description of
-    /// what is still pending, if anything is.
+    /// If a machine was switched off to be replaced, but the replacement did not happen, restarts the machine.
+    /// Returns a description of the work that is still pending, if there is any.
     ///
     /// # Errors
     /// When a machine cannot be switched on.

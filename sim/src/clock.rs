@@ -1,4 +1,4 @@
-//! The clocks of the brokers: simulated time, with an error that can be set.
+//! The clocks of the brokers. Each shows the simulated time, and can be set to be fast or slow.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

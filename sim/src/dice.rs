@@ -1,8 +1,8 @@
-//! Random numbers from a seed. They are made with SplitMix64, which is small, mixes well, and gives the same numbers on
-//! every machine.
+//! Random numbers from a seed. They are made with SplitMix64, which is small, mixes well, and gives the same
+//! numbers on every machine.
 //!
-//! Each part of a simulation has its own generator ([`Dice::named`]), so that one more random number in one part does
-//! not change the other parts.
+//! Each part of a simulation has its own generator ([`Dice::named`]). If one part draws an additional random
+//! number, the numbers of the other parts therefore stay the same.
 
 /// The step of SplitMix64: 2 to the power of 64, divided by the golden ratio.
 pub const STEP: u64 = 0x9e37_79b9_7f4a_7c15;

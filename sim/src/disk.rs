@@ -165,8 +165,8 @@ struct SimFile {
     disk: SimDisk,
     path: PathBuf,
     under: Arc<dyn DiskFile>,
-    /// Whether the last sync was reported as done but was not performed. The file is then really synced before its
-    /// next write.
+    /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
+    /// the next write to the file.
     owes_sync: AtomicBool,
 }
 

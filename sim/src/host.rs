@@ -33,14 +33,15 @@ use crate::network::Net;
 use crate::plants::Plants;
 use crate::trace::Trace;
 
-/// The client address that brokers see for requests of the simulation itself.
+/// The client address that brokers see when the simulation itself, and not a simulated client, makes a
+/// request.
 const SOMEBODY: Caller = Caller::at(IpAddr::V4(Ipv4Addr::LOCALHOST));
 
 /// The number of partitions in a simulated cluster: the default of a cluster.
 const PARTITIONS: u32 = 2;
 
-/// Returns the options of the logs. Segments are small, so that a short run has many. Little space is preallocated,
-/// because it is copied at each crash.
+/// Returns the options of the logs. Segments are small, so that even a short run creates many segments. Little
+/// space is preallocated, because the simulated disk copies this space at each crash.
 fn log_options(fsync: Fsync) -> LogOptions {
     LogOptions {
         fsync,
@@ -56,8 +57,8 @@ fn log_options(fsync: Fsync) -> LogOptions {
 const LIMITS: Limits =
     Limits { line_bytes_max: 64 << 10, connections_max: 64, stalled_max: Duration::from_secs(30) };
 
-/// How long records are kept: a day, in microseconds. A simulation lasts minutes, so nothing may be
-/// deleted, whatever the brokers' clocks say.
+/// How long brokers keep records: a day, in microseconds. A simulation lasts only minutes, so a broker must
+/// never delete a record, even if its clock is wrong.
 pub const KEEP_US: u64 = 24 * 3600 * 1_000_000;
 
 /// How long a broker that failed to start waits before the next attempt, in microseconds.
@@ -296,7 +297,7 @@ impl Host {
                 self.refusal = Some(why.clone());
                 drop(outcome);
                 self.crash(Down::Kill);
-                // A service manager would also start the broker again.
+                // Start the broker again after a delay, as a service manager would.
                 self.again_at_us = Some(now_us + RETRY_US);
             }
             Outcome::Ended => {
@@ -376,7 +377,7 @@ impl Host {
         self.look(|node| node.store().access(SOMEBODY).cluster())
     }
 
-    /// Whether the machine's broker was told to shut down while the machine is still on.
+    /// Whether the machine is still on although its broker was told to shut down.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.running

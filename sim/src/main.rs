@@ -16,7 +16,8 @@ use clap::Parser;
 /// The seeds that have failed in the past. They run before all other seeds.
 const REGRESSIONS: &str = include_str!("../seeds/regressions.txt");
 
-/// The number of seeds in a run that is limited by time.
+/// The maximum number of seeds when a time limit is given. It is large enough that the time limit is reached
+/// first.
 const MANY: u64 = 1_000_000;
 
 /// The stack size of the thread that runs a simulation. The futures of a debug build are large.

@@ -1,8 +1,8 @@
-//! Decides by seed what fails, when, and for how long.
+//! The fault injector: uses the seed to decide what fails, when, and for how long.
 //!
-//! Each seed selects a few kinds of faults and how often they occur. So some seeds cause only network partitions, and
-//! others crash brokers while disks are slow. A fault ends by itself after a while, and all faults end when the
-//! simulation heals.
+//! Each seed selects a few kinds of faults and how often they occur. So some seeds cause only network
+//! partitions, and others crash brokers while disks are slow. A fault ends by itself after a while. All
+//! remaining faults end when the simulation enters its healing phase.
 
 use aklight_log::Fsync;
 
@@ -62,7 +62,8 @@ const KINDS: [Kind; 21] = [
     Kind::ReplaceBroker,
 ];
 
-/// The maximum errors of a clock, in microseconds: five minutes, two hours, ten days, thirty years.
+/// The possible limits on how wrong a clock is set, in microseconds: five minutes, two hours, ten days, thirty
+/// years.
 const CLOCK_ERRORS_US: [u64; 4] =
     [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
 
@@ -132,7 +133,7 @@ impl Nemesis {
             likes.extend([Kind::CrashAll, Kind::CrashAll, Kind::Isolate, Kind::ResetClients]);
         }
         if brokers == 1 {
-            // With a single broker, no other broker has a copy of the data that these faults would destroy.
+            // Leave out the faults that destroy a broker's data, because a single broker has the only copy.
             likes.retain(|kind| !matches!(kind, Kind::Damage | Kind::ReplaceBroker));
             likes.push(if dice.once_in(2) { Kind::AddBroker } else { Kind::CrashOne });
         }
@@ -310,16 +311,17 @@ impl Nemesis {
             let down = if self.dice.once_in(3) { Down::Kill } else { Down::Power };
             host.crash(down);
             self.troubles.crashes += 1;
-            // The crashed broker is often back before another leader is elected. Even then, the loss of data that it
-            // had not synced must do no harm.
+            // The delay is often so short that the crashed broker restarts before another leader is elected.
+            // This tests that the loss of its unsynced data does no harm in that case either.
             let later_us = if self.dice.once_in(3) { 300_000 } else { 6_000_000 };
             let back_us = now_us + self.dice.between(10_000, later_us);
             self.ends.push((back_us, End::Of(id, Of::Start)));
         }
     }
 
-    /// Makes the clock of a random machine fast or slow by up to minutes, hours, days or years. In half of the cases
-    /// the machine also loses power and restarts with the wrong time, as if the battery of its clock were dead.
+    /// Sets the clock of a random machine to a wrong time. The error may be minutes, hours, days or years, in
+    /// either direction. In half of the cases the machine also loses power and restarts with the wrong time, as
+    /// if the battery of its clock were dead.
     fn set_clock(&mut self, hosts: &mut [Host], now_us: u64) {
         let ids: Vec<_> = hosts.iter().filter(|host| !host.is_scrapped).map(|h| h.id).collect();
         let Some(id) = self.dice.pick(&ids).copied() else { return };
@@ -355,7 +357,8 @@ impl Nemesis {
 
     fn damage(&mut self, hosts: &mut [Host], now_us: u64) {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.unlucky) else { return };
-        // The brokers do not promise to survive a power failure and a damaged disk on the same machine at once.
+        // Do not damage the disk of a machine that has just lost power. Brokers do not guarantee to survive
+        // both faults on the same machine at once.
         if host.is_scrapped || host.has_old_notes {
             return;
         }

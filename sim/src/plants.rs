@@ -1,8 +1,8 @@
 //! Bugs that are planted on purpose, to check that the simulation finds bugs.
 //!
-//! The broker's own code has no planted bugs. Each bug is in something that the simulation provides to the broker: a
-//! disk that reports false results, a network that repeats answers, a wrong setting. The broker's clients cannot tell
-//! the difference.
+//! The broker's own code has no planted bugs. Each bug is in something that the simulation provides to the
+//! broker: a disk that reports false results, a network that repeats answers, a wrong setting. To the broker's
+//! clients, such a bug looks like a bug in the broker itself.
 
 use std::fmt;
 use std::str::FromStr;

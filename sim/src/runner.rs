@@ -1,8 +1,8 @@
 //! Runs many seeds, each in its own process.
 //!
-//! Every process begins in the same state. Counters in statics, random numbers that a thread has drawn, and remains of
-//! an earlier seed cannot change its run. A panic, an abort or a hang in one process is reported, and the other seeds
-//! continue.
+//! Every process begins in the same state. So a run cannot be affected by anything that an earlier seed left
+//! behind, such as counters in static variables or the state of a thread's random number generator. A panic, an
+//! abort or a hang in one process is reported, and the other seeds continue.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -64,7 +64,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Prints the result of one seed, for the process that runs the batch and for people.
+/// Prints the result of one seed. The output is read both by people and by the process that runs the batch.
 pub fn print(report: &Report) {
     for violation in &report.violations {
         println!("violation {violation}");
@@ -92,7 +92,7 @@ pub fn print(report: &Report) {
     );
 }
 
-/// Runs a batch, and prints the violations of each seed when it has ended.
+/// Runs a batch of seeds. Whenever a seed ends, prints the violations that the seed found.
 #[must_use]
 pub fn run(batch: &Batch) -> Summary {
     let began_us = batch.clock.monotonic_us();

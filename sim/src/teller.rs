@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use crate::host::KEEP_US;
 use crate::trace::Trace;
 
-/// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. It covers
-/// elections (2 s each, some without a result), clients that wait 8 s for an answer and pause before the next attempt,
-/// and a replica that has to catch up.
+/// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. The
+/// limit allows for three delays. Elections take 2 s each, and some have no result. Clients wait 8 s for an
+/// answer, and pause before their next attempt. A replica may have to catch up.
 pub const SETTLE_US_MAX: u64 = 90_000_000;
 
 const LIMITS: Limits = Limits { settle_us_max: SETTLE_US_MAX, keep_us: KEEP_US };

@@ -1,7 +1,7 @@
-//! The trace of a run: a digest of all events, and a log of them for people.
+//! The trace of a run: a digest (hash) of all events, and a human-readable log of the events.
 //!
-//! Two runs of one seed must have the same digest. It covers each message that is delivered, each change to a disk and
-//! everything that a client was told.
+//! Two runs of one seed must have the same digest. The digest covers each delivered message, each change to a
+//! disk, and everything that a client received.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Ends this process if the simulation of its seed hangs: if the process has used more processor time than any seed
-//! needs, or uses none.
+//! Ends this process if the simulation of its seed hangs. The watchdog assumes a hang in two cases: the process
+//! has used more processor time than any seed needs, or it has stopped using processor time.
 //!
-//! Processor time is measured because a healthy seed can take long on a busy machine.
+//! The watchdog measures processor time instead of elapsed time, because a healthy seed can take long on a busy
+//! machine.
 
 use std::time::Duration;
 
@@ -79,7 +80,8 @@ mod tests {
     fn who_does_nothing_hangs() {
         let mut watch = Watch::default();
         let used = Duration::from_secs(2);
-        // The processor time of the watchdog itself does not count as work.
+        // Each check adds 5 µs, which stands for the watchdog's own processor time. The watchdog must
+        // still consider the process idle.
         let said: Vec<_> =
             (0..121).map(|n| watch.look(used + Duration::from_micros(5 * n))).collect();
         assert!(said[..120].iter().all(Option::is_none));

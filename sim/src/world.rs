@@ -42,8 +42,8 @@ const AFTERMATH_US: u64 = 3_000_000;
 /// The interval at which the current leaders are reported to the oracle, in microseconds.
 const LOOK_US: u64 = 50_000;
 
-/// The interval at which disks are copied, in microseconds, if the run includes the deliberate bug that restores an old
-/// copy.
+/// The interval between backups of the disks, in microseconds. Backups are made only if the run includes the
+/// deliberate bug that restores an old backup.
 const BACKUP_US: u64 = 3_000_000;
 
 /// The options with which a seed is run.

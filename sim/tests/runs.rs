@@ -1,6 +1,7 @@
-//! Tests whole runs of the simulation. A seed always has the same trace, alone or while others run.
-//! A deliberate bug is found. Every part of a broker that `paths` measures can be run by itself. In
-//! a debug build a seed takes a while, so these tests run only a few.
+//! Tests whole runs of the simulation. The tests check that a seed always has the same trace,
+//! whether it runs alone or alongside other seeds. They also check that the simulation finds a
+//! deliberate bug, and that each hot path in `paths` can be run by itself. The tests run only a
+//! few seeds, because a seed is slow in a debug build.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};

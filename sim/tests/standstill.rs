@@ -1,5 +1,5 @@
-//! Checks that the run of a seed does not depend on real time. This test is a program of its own,
-//! because its clocks stay stopped.
+//! Checks that the run of a seed does not depend on real time. This test is a separate program,
+//! because it stops the clocks of its process permanently.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

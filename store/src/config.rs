@@ -28,9 +28,11 @@ pub struct StoreConfig {
     /// Whether closed segments (log files that get no more records) are compressed. Segments that are already
     /// compressed can be read in any case.
     pub compresses: bool,
-    /// The limits of age and size up to which the records of each partition are kept.
+    /// The limits on the age and the total size of each partition's records. Records beyond these limits are
+    /// deleted.
     pub retention: Retention,
-    /// How long a persistent consumer may be without a connection; `None` if its positions are kept for ever.
+    /// How long a persistent consumer may stay disconnected before its positions are deleted; `None` if they
+    /// are kept for ever.
     pub consumer_expiry: Option<Duration>,
     /// The size of the disk in bytes; `None` if records may fill the disk.
     pub disk_bytes: Option<u64>,

@@ -1,6 +1,6 @@
-//! Runs work that a client requested and that takes milliseconds, one piece at a time, on a thread of its own. Clients
-//! that request such work wait for each other. The other clients do not wait, because the runtime's other threads serve
-//! them.
+//! Runs expensive client requests, which take milliseconds. They run one at a time, on a separate thread.
+//! Clients with such requests therefore wait for each other. The other clients do not wait, because the
+//! runtime's other threads serve them.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;

@@ -27,8 +27,8 @@ const VERSION: u32 = 2;
 /// The name of the file that says which broker a folder belongs to. Every broker's folder has one.
 pub const IDENTITY: &str = "broker.json";
 
-/// Returns whether files and folders of this name are expected in a broker's data folder. `lost+found` belongs to the
-/// file system, and exists if the folder is a disk of its own.
+/// Returns whether a file or folder called `name` is expected in a broker's data folder. `lost+found` is
+/// expected, because the file system creates it if the data folder is the root of a separate disk.
 #[must_use]
 pub fn is_ours(name: &str) -> bool {
     let begins = [IDENTITY, "metadata.log", "partition_"].iter().any(|own| name.starts_with(own));
@@ -111,15 +111,18 @@ pub struct Identity {
     /// The id and address of each broker that formed the cluster, if this folder existed when it was formed.
     #[serde(default)]
     pub founders: Vec<(u64, String)>,
-    /// The other brokers of the cluster as they were last known, as id and address. A broker that shares its records
-    /// with others must not run as a single broker, whatever `--peers` says.
+    /// The id and address of each other broker of the cluster, as last known. If the list is not empty, this
+    /// broker shares its records with other brokers. It must then not run as a single broker, whatever `--peers`
+    /// says.
     #[serde(default)]
     pub others: Vec<(u64, String)>,
-    /// Whether the folder has held the log of every partition. If so, a log that is missing later was lost.
+    /// Whether the logs of all partitions have been created in this folder. If so, a missing log means that
+    /// data was lost.
     #[serde(default)]
     pub is_complete: bool,
-    /// Whether this broker was removed from its cluster, as far as it knows. This is stored because the brokers that
-    /// reported the removal may no longer exist when this broker is started again. Then it could not ask them.
+    /// Whether this broker has learned that it was removed from its cluster. The flag is stored because the
+    /// broker may be unable to ask again at its next start: the brokers that reported the removal may no longer
+    /// exist by then.
     #[serde(default)]
     pub is_removed: bool,
 }
@@ -140,8 +143,8 @@ struct Kept {
 }
 
 impl DataDir {
-    /// Creates the folder if it does not exist, locks it, and checks that it belongs to this broker. A new folder gets
-    /// `incarnation` as its random id, which is written to disk with the first change.
+    /// Creates the folder if it does not exist, locks it, and checks that it belongs to this broker. A new folder
+    /// gets `incarnation` as its random id. The id is written to disk with the first change to `broker.json`.
     ///
     /// # Errors
     /// When the folder cannot be used. The message says what to do.
@@ -211,11 +214,11 @@ impl DataDir {
         self.note(|_| ())
     }
 
-    /// Stores the cluster that this folder belongs to from now on, and, if the cluster was just formed, the brokers
-    /// that formed it.
+    /// Stores the cluster that this folder belongs to from now on. If the cluster was just formed, also stores
+    /// the brokers that formed it.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When `broker.json` cannot be written.
     pub fn set_cluster(
         &self,
         cluster: &str,
@@ -292,9 +295,9 @@ impl DataDir {
         self.dir.join("metadata.log")
     }
 
-    /// Checks that the folder of a log exists, unless the log may not have been created yet. Other brokers rely on
-    /// the log, so a lost log must not be silently replaced by an empty one. If this broker is alone in its cluster,
-    /// nothing is checked.
+    /// Checks that the folder of a log still exists. Other brokers rely on the log, so a lost log must not be
+    /// silently replaced by an empty one. The check is skipped if the log may not have been created yet, or if
+    /// this broker is alone in its cluster.
     ///
     /// # Errors
     /// When the folder existed before and is missing now.
@@ -319,7 +322,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> 
     let path = dir.join("lock");
     match disk.lock(&path) {
         Ok(lock) => {
-            // The process id is for users who find the folder locked. The lock itself needs no content.
+            // Write the process id into the lock file, so that users can see which process holds the lock. Locking
+            // also works with an empty file.
             let process = format!("{}\n", std::process::id());
             let noted = disk.open(&path).and_then(|file| {
                 file.set_size(0)?;

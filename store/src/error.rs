@@ -6,7 +6,7 @@ use aklight_common::record::BodyError;
 /// Why a request to the store did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The records from the wanted offset on were deleted, or are damaged.
+    /// The records at the requested offset were deleted or are damaged.
     #[error(transparent)]
     Gap(#[from] Gap),
     /// The offset was deleted, or is not written yet.
@@ -48,12 +48,13 @@ impl From<BodyError> for StoreError {
     }
 }
 
-/// The reason why a reader cannot continue at its offset, and the offset at which it can.
+/// A gap in the log that stops a reader. It describes what is missing, and gives the offset at which the reader
+/// can continue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Gap {
     /// The next offset that can be read.
     pub resume: Offset,
-    /// A description of what is missing before that offset.
+    /// A description of what is missing before the offset `resume`.
     pub text: String,
 }

@@ -42,7 +42,7 @@ pub struct Event {
     pub at_ms: u64,
     /// The severity.
     pub level: Level,
-    /// The subject in one word, for programs.
+    /// The kind of event, as one word that programs can match.
     pub kind: &'static str,
     /// What happened, for users.
     pub text: String,

@@ -1,9 +1,9 @@
 //! Reads and writes the binary messages between brokers.
 //!
-//! All numbers are little-endian. Bytes and texts are preceded by their length (`u32`). A message that carries records
-//! begins with the CRC-32C of the bytes after it: the records are stored, and TCP's own checksum does not detect every
-//! damaged packet. New fields are added only at the end of a message, and readers ignore everything after the fields
-//! that they know.
+//! All numbers are little-endian. Bytes and texts are preceded by their length (`u32`). A message that carries
+//! records begins with a CRC-32C of the rest of the message. This checksum keeps damaged records from being
+//! stored, because TCP's own checksum does not detect every damaged packet. New fields are added only at the
+//! end of a message, and readers ignore everything after the fields that they know.
 
 use std::io;
 
@@ -39,7 +39,7 @@ pub(crate) fn put_body(out: &mut BytesMut, body: &Body) {
     put_rest_of_body(out, body);
 }
 
-/// Writes what follows the number of records in [`put_body`].
+/// Writes a body as [`put_body`] does, but without the leading number of records.
 pub(crate) fn put_rest_of_body(out: &mut BytesMut, body: &Body) {
     out.put_u64_le(body.first_time_us);
     out.put_u64_le(body.last_time_us);
@@ -59,7 +59,7 @@ pub(crate) fn get_rest_of_body(message: &mut Bytes, records: u32) -> io::Result<
 }
 
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    // Bodies and texts are never longer than a message may be, so their length fits.
+    // The length always fits into a `u32`, because bodies and texts never exceed the maximum message size.
     out.put_u32_le(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     out.put_slice(bytes);
 }

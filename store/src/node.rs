@@ -54,7 +54,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// Pause between two checks whether the cluster has been created.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a starting broker that waits for the other brokers asks them whether it is still a member of the cluster.
+/// The interval at which a starting broker checks that it was not removed from the cluster. It asks the
+/// other brokers while it waits for them.
 const LET_GO_EVERY: Duration = Duration::from_secs(10);
 
 /// The number of checks (one every `PAUSE`) between two warnings that this broker is still waiting for its cluster.
@@ -128,8 +129,8 @@ impl Shared {
 }
 
 impl Node {
-    /// Starts a node, and returns when it can serve clients. If the other brokers of a new cluster are missing, it
-    /// waits for them and reports that.
+    /// Starts a node, and returns when it can serve clients. If the other brokers of a new cluster are missing,
+    /// the node waits for them and reports that it is waiting.
     ///
     /// # Errors
     /// When the node cannot start. The message says what to do.
@@ -267,8 +268,8 @@ impl Foundation<'_> {
         Ok(group)
     }
 
-    /// Returns the metadata's log after it was repaired from other brokers. If there are no other brokers, damage is
-    /// accepted only in the part that a checkpoint covers.
+    /// Repairs any damage in the metadata's log from other brokers, and returns the log. If there are no other
+    /// brokers, damage is an error unless a checkpoint covers the damaged part.
     async fn whole_metadata(&self, log: Log, report: OpenReport) -> Result<Log, NodeError> {
         if !self.peers.others().is_empty() {
             return self.mended(GroupId::Metadata, &self.data_dir.metadata(), log, report).await;
@@ -280,8 +281,8 @@ impl Foundation<'_> {
         }
     }
 
-    /// Returns a log after its missing entries were fetched from other brokers. If there are no other brokers, returns
-    /// the log as it is.
+    /// Fetches any missing entries of a log from other brokers, and returns the repaired log. If there are no
+    /// other brokers, returns the log unchanged.
     async fn mended(
         &self,
         id: GroupId,
@@ -305,8 +306,9 @@ impl Foundation<'_> {
         Ok(self.open(&id.to_string(), dir).await?.0)
     }
 
-    /// Waits for the future `help`, which needs answers from the other brokers. Returns an error if they report that
-    /// this broker was removed. They do not serve a removed broker, so `help` would never complete.
+    /// Waits for the future `help`, which needs answers from the other brokers. Returns an error if they report
+    /// that this broker was removed from the cluster. `help` would then never complete, because brokers do not
+    /// serve a removed broker.
     async fn unless_let_go<T>(
         &self,
         help: impl Future<Output = Result<T, NodeError>>,
@@ -386,8 +388,8 @@ impl Foundation<'_> {
         };
         let members = sessions.group().voters();
         match cluster::founders(self.peers, own.clone(), &members).await {
-            // If another broker has become the leader, that broker creates the cluster, and this one receives the
-            // result.
+            // If another broker has become the leader, it creates the cluster instead, and this broker
+            // receives the metadata from it.
             Some(brokers) => match sessions.create(partitions, brokers).await {
                 Err(error) if members.len() > 1 => {
                     tracing::warn!(%error, "cannot create the metadata yet: trying again");
@@ -425,9 +427,9 @@ impl Foundation<'_> {
                     group.may_lead(false);
                     break (log, machine, group);
                 }
-                // Opening a log does not read a closed segment whose index is intact. So this damage was found only
-                // when the entries of the segment were applied. When the log is opened again, the damage is known, and
-                // the lost entries are fetched from other brokers.
+                // The damage was found only while entries were applied, because opening a log does not
+                // read closed segments that have an intact index. So the log is opened again. This time
+                // the damage is known, and the lost entries are fetched from other brokers.
                 Err(error) if log.has_found_damage() && !self.peers.others().is_empty() => {
                     tracing::warn!(%error, "the log is damaged: opening it again to repair it");
                     log.close();
@@ -444,10 +446,10 @@ impl Foundation<'_> {
     }
 }
 
-/// Returns how a partition starts if this broker has no entries of it. The partition has the same members as the
-/// metadata. The first member in the list is the first to lead, so the list is rotated by the number of the partition.
-/// This spreads the leaders over the brokers from the start. If this broker was started as a single broker, but the
-/// metadata has other voters, the broker joins their group and receives its data.
+/// Returns how a partition's Raft group starts if this broker has no entries of the partition. The group has
+/// the same members as the metadata's group. The first member in the list becomes the first leader, so the
+/// list is rotated by the partition number to spread the leaders over the brokers. But if this broker was
+/// started alone and the metadata has other voters, it joins their existing group and receives the data.
 fn begin_partition(id: PartitionId, metadata: &Begin, voters: &[BrokerId]) -> Begin {
     match metadata {
         Begin::With(members)

@@ -31,8 +31,8 @@ const ALONE: i64 = i64::MIN;
 pub struct Stamp {
     clock: SharedClock,
     last_us: AtomicU64,
-    /// The offset, in microseconds, from this machine's monotonic clock to the time that the brokers agree on, or
-    /// [`ALONE`].
+    /// The value to add to this machine's monotonic clock to get the time that the brokers agree on, in
+    /// microseconds. It is [`ALONE`] if this machine's own clock is used unchanged.
     agreed_us: AtomicI64,
 }
 
@@ -49,8 +49,9 @@ impl Stamp {
         self.last_us.fetch_max(stored_us, Ordering::Relaxed);
     }
 
-    /// Returns the current time in microseconds since the Unix epoch. Also resets the last timestamp to the current
-    /// time if it is too far ahead. So call this function before [`Self::next_us`].
+    /// Returns the current time in microseconds since the Unix epoch. If the last timestamp is too far in the
+    /// future, this function also resets it to the current time. So call this function before
+    /// [`Self::next_us`].
     pub fn now_us(&self) -> u64 {
         let agreed_us = self.agreed_us.load(Ordering::Relaxed);
         let now_us = match agreed_us {
@@ -76,8 +77,8 @@ impl Stamp {
         last.map_or(now_us, next)
     }
 
-    /// Returns the timestamp of the first of a partition's next records. `given_us` is the time at which these records
-    /// were received, according to the broker that accepted them. `newest_us` is the timestamp of the partition's
+    /// Returns the first timestamp for the next batch of a partition. `given_us` is the time at which the batch
+    /// was received, according to the broker that accepted it. `newest_us` is the timestamp of the partition's
     /// newest record.
     pub fn follow_us(&self, given_us: u64, newest_us: u64) -> u64 {
         let mut moment = (given_us, newest_us);
@@ -99,9 +100,9 @@ impl Stamp {
         (self.clock.wall_us(), self.clock.monotonic_us())
     }
 
-    /// Compares this machine's clock with those of other brokers. Each item of `others` is the time of another broker's
-    /// clock and this machine's monotonic time at that moment. Returns how far this machine's clock is ahead of the
-    /// agreed time.
+    /// Compares this machine's clock with those of other brokers. Each item of `others` is a pair: a reading of
+    /// another broker's clock, and this machine's monotonic time at the moment of that reading. Returns how far
+    /// this machine's clock is ahead of the agreed time.
     pub fn compare(&self, others: &[(u64, u64)]) -> i64 {
         let off = |(wall_us, monotonic_us): (u64, u64)| {
             i64::try_from(wall_us).unwrap_or(i64::MAX)
@@ -111,8 +112,8 @@ impl Stamp {
         let mut all: Vec<_> = others.iter().copied().map(off).chain([own]).collect();
         all.sort_unstable();
         let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
-        // An even number of clocks has two in the middle, and it is not known which of them is right. Any time between
-        // the two is accepted. So with two brokers, each keeps its own time.
+        // With an even number of clocks there are two median values, and it is not known which is right.
+        // So any time between the two is accepted. In a cluster of two brokers, each keeps its own time.
         let [lower, upper] = middle;
         let agreed = own.clamp(lower, upper);
         self.agreed_us.store(if others.is_empty() { ALONE } else { agreed }, Ordering::Relaxed);
@@ -143,12 +144,12 @@ mod tests {
         let stamp = Stamp::new(ManualClock::at(now));
         stamp.see(now + DAY_US);
         assert_eq!(stamp.next_us(stamp.now_us()), now + 1);
-        // A time that is a day ahead is not accepted from another broker or from a stored record
-        // either.
+        // A time that is a day ahead is also rejected when it comes from another broker or from a stored
+        // record.
         assert_eq!(stamp.follow_us(now + DAY_US, now), now + 1);
         assert_eq!(stamp.follow_us(now, now + DAY_US), now);
         assert_eq!(stamp.follow_us(now - DAY_US, now + DAY_US), now);
-        // A time that is a minute ahead is accepted. The newest record may also be days old.
+        // A time that is only a minute ahead is accepted. So is a newest record that is days old.
         assert_eq!(stamp.follow_us(now, now + 60_000_000), now + 60_000_001);
         assert_eq!(stamp.follow_us(now, now - 3 * DAY_US), now);
     }

@@ -23,8 +23,8 @@ pub struct Stats {
     pub clients_cut_off: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
-    /// When the last complete check of all closed segments ended, in seconds since the Unix epoch, or 0 if there was
-    /// none yet.
+    /// The time at which the last complete check of all closed segments ended, in seconds since the Unix epoch.
+    /// It is 0 until the first check has ended.
     pub scrub_finished: Gauge,
     /// Bytes of closed segments that were read to check them.
     pub scrub_read: Counter,

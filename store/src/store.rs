@@ -55,7 +55,7 @@ impl Store {
         &self.stats
     }
 
-    /// Returns the object that runs work which takes too long for the runtime's threads.
+    /// Returns the executor for expensive work, which would block the async runtime's threads for too long.
     #[must_use]
     pub const fn costly(&self) -> &Costly {
         &self.costly

@@ -17,8 +17,8 @@ use crate::partition::{Outcome, PRODUCE_WAIT, Parcel, Placed, ProduceError};
 use crate::sessions::LEVEL_HEADERS;
 use crate::store::{Store, permits};
 
-/// How long a caller waits for a record or an acknowledgement to become durable. The partitions themselves wait a
-/// little less, so that the caller receives their error messages, which are more precise.
+/// How long a caller waits for a record or an acknowledgement to become durable. This is a little longer than
+/// the partitions' own timeout, so that the caller gets the partition's more precise error message.
 pub const SETTLED_WAIT: Duration = PRODUCE_WAIT.saturating_add(Duration::from_secs(1));
 
 /// Stores a record in the given partition, or in the one that its key selects. Returns its offset once a majority has
@@ -142,8 +142,8 @@ impl Writer {
         let share = self.expected_bytes / self.batches.len();
         let batch = &mut self.batches[partition.0 as usize];
         if batch.body.is_empty() {
-            // Reserve an equal share for each partition, or as much as the partition's last batch took, because a
-            // client that sends many records usually continues to do so.
+            // Reserve an equal share of the expected bytes, or the size of this partition's last batch if
+            // that is larger. A client that sent many records to a partition usually continues to do so.
             let room = self.rooms[partition.0 as usize].min(self.expected_bytes).max(share);
             batch.body.reserve(room + room / 8);
             batch.topics_are_full = topics_of(&self.store, partition).is_some_and(Topics::are_full);
@@ -167,8 +167,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Passes each partition its batch. Waits a few seconds for memory and for room in the partition's mailbox. If
-    /// either is still missing, the records are refused, and the ticket says so.
+    /// Passes each batch to its partition. Waits a few seconds for memory and for room in the partition's
+    /// mailbox. If either is still missing, the records are refused, and the returned ticket reports the error.
     pub async fn hand_in(&mut self) -> Vec<Ticket> {
         let store = &self.store;
         if let Some(last_us) = self.last_us.take() {
@@ -200,8 +200,9 @@ impl Writer {
     }
 }
 
-/// Refuses names that a batch cannot hold. A door checks all rules for names. If it failed to do so, a name that is too
-/// long would make the batch unreadable on every broker.
+/// Refuses topic names and producer ids that are too long for a batch. The protocol servers already check all
+/// rules for names. This is a safeguard, because a name that is too long would make the batch unreadable on
+/// every broker.
 #[inline]
 fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
     #[cold]
@@ -230,9 +231,10 @@ fn topics_of(store: &Store, partition: PartitionId) -> Option<&Topics> {
 }
 
 async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
-    // A request for more permits than exist would never be granted. So a batch that is larger than the whole memory
-    // budget waits until the whole budget is free. This happens only with a small budget: a batch is at most a little
-    // larger than the lines that it came from, and the budget is at least as large as four lines of maximum length.
+    // A request for more permits than exist would never be granted. So a batch that is larger than the whole
+    // memory budget requests exactly the whole budget. This happens only with a small budget, because a batch
+    // is barely larger than the protocol lines that it came from, and the budget holds at least four lines of
+    // maximum length.
     let all = permits(store.inflight_bytes_max);
     match store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await {
         Ok(permit) => permit,

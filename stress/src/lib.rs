@@ -29,7 +29,7 @@ use crate::memory::Memory;
 use crate::progress::Progress;
 use crate::switch::{End, Phase, Switch};
 
-/// The maximum length of a run in seconds: one day. A longer load must be started again every day.
+/// The maximum length of a run in seconds: one day. To load the machine for longer, start a new run each day.
 const SECONDS_MAX: u64 = 86_400;
 
 /// The maximum amount of memory in MiB: 1 TiB. A larger number is most likely a typing error.
@@ -39,8 +39,9 @@ const MIB_MAX: u64 = 1 << 20;
 /// container.
 const MIB_DEFAULT: u64 = 256;
 
-/// The length in seconds of a burst, and of the rest after it. The default rules raise an alert when a limit is
-/// exceeded for five seconds. Twice that time lets each burst raise the alert and each rest resolve it.
+/// The length in seconds of a burst of load, and of the pause after it. The default rules raise an alert when
+/// a limit is exceeded for five seconds. This value is twice as long, so that each burst raises the alert and
+/// each pause resolves it.
 const BURST_SECONDS: u64 = 10;
 
 /// How often a run checks whether its time is over. This is also the accuracy of the progress shown.
@@ -209,7 +210,7 @@ fn summary(job: &Job, end: End, seconds: f64, cpu_seconds: f64, touched: u64) {
         100.0 * cpu_seconds / seconds,
         machine::peak_rss() / MIB,
     );
-    // A failed write is ignored. The run was complete even if no program reads the summary.
+    // A failed write is ignored, because the run has succeeded even if no program reads the summary.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 

@@ -13,8 +13,8 @@ use nix::sys::time::TimeValLike;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// The number of bytes that are left for the rest of the machine and for this process itself. With less, the kernel
-/// would kill a process to free memory.
+/// The memory, in bytes, that the load leaves free for the rest of the machine and for this process itself.
+/// With a smaller reserve, the kernel would kill a process to free memory.
 const RESERVE: u64 = 32 * MIB;
 
 /// Returns the number of CPUs that this process may use. Its affinity and its container's quota are taken into account.
@@ -35,8 +35,8 @@ pub(crate) fn peak_rss() -> u64 {
     field_kib(&read(Path::new("/proc/self/status")), "VmHWM:").unwrap_or(0)
 }
 
-/// Returns the number of bytes that this process may allocate. This is the smallest amount of memory that is left
-/// on the machine or in any cgroup that contains this process, minus a reserve.
+/// Returns the number of bytes that this process may allocate. The function compares the memory that is left
+/// on the machine and in each cgroup of this process. It returns the smallest amount, minus a reserve.
 pub(crate) fn memory_available() -> u64 {
     let machine = field_kib(&read(Path::new("/proc/meminfo")), "MemAvailable:");
     let groups = cgroup_left(Path::new("/sys/fs/cgroup"), &read(Path::new("/proc/self/cgroup")));
@@ -72,7 +72,7 @@ fn cgroup_left(root: &Path, own: &str) -> Option<u64> {
 struct Files {
     limit: &'static str,
     used: &'static str,
-    /// The field of memory.stat with the size of the file cache that the kernel would free first.
+    /// The name of the field in memory.stat that shows how much file cache the kernel would free first.
     cache: &'static str,
 }
 

@@ -69,8 +69,8 @@ fn fresh_block(mib: u64) -> Option<Vec<u8>> {
     let bytes = usize::try_from(mib * MIB).ok()?;
     let mut block = Vec::new();
     block.try_reserve_exact(bytes).ok()?;
-    // Zeroed pages that were never written may all be one shared page of the kernel. `touch` gives this process its own
-    // pages.
+    // The kernel may map all zeroed pages to one shared page until they are written. So `touch` writes to
+    // each page, which gives this process its own pages.
     block.resize(bytes, 0);
     touch(&mut block, u8::MAX);
     Some(block)

@@ -29,11 +29,11 @@ pub enum Acks {
     Cumulative,
 }
 
-/// How long to wait before the next check whether all partitions of a new cluster have leaders.
+/// The pause between two checks that all partitions of a new cluster have leaders.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
-/// The maximum number of times to check that all partitions of a new cluster have leaders. A cluster starts within
-/// seconds.
+/// The maximum number of checks that all partitions of a new cluster have leaders. This is ample, because
+/// a cluster starts within seconds.
 const ASKS_MAX: usize = 1_500;
 
 /// How records are acknowledged, and whether there is only one partition.
@@ -59,7 +59,7 @@ pub struct Aklight {
 }
 
 impl Aklight {
-    /// Describes AKLight with one acknowledgement for each record, run from the given program.
+    /// Creates a configuration that runs `program` and uses one acknowledgement for each record.
     pub fn new(program: &Path) -> Self {
         Self { kind: Kind::Own, program: program.to_owned(), flags: Vec::new() }
     }
@@ -123,8 +123,9 @@ impl Way for Aklight {
         })
     }
 
-    /// Waits until every partition has a leader that accepts records. Sends two records without a key, which the broker
-    /// distributes over the partitions in turn; there are two partitions at most. No subscriber reads their topic.
+    /// Waits until every partition has a leader that accepts records. To check this, it sends two records
+    /// without a key. They reach every partition, because the broker distributes such records round-robin
+    /// and there are at most two partitions. No subscriber reads the topic of these records.
     fn prepare(&self, server: SocketAddr, _replicas: usize) -> anyhow::Result<()> {
         let mut wire = Wire::connect(server)?;
         for _ in 0..ASKS_MAX {
@@ -178,7 +179,8 @@ impl Way for Aklight {
     }
 }
 
-/// Parses the number at the beginning of a slice. Returns it with the bytes after the `|` that follows it.
+/// Parses the number at the beginning of a slice, which must be followed by `|`. Returns the number and the
+/// bytes after the `|`.
 #[inline]
 fn number(bytes: &[u8]) -> anyhow::Result<(u64, &[u8])> {
     let mut value = 0_u64;

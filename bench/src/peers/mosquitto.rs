@@ -57,7 +57,8 @@ impl Way for Mosquitto {
             setup.listen.ip(),
             setup.dir.display(),
             setup.is_prompt,
-            // If root starts Mosquitto, it switches by default to a user who may not write to this folder.
+            // When started as root, Mosquitto switches by default to another user, who cannot write to this
+            // folder.
             if nix::unistd::geteuid().is_root() { "user root\n" } else { "" },
         );
         let path = setup.dir.join("mosquitto.conf");
@@ -148,7 +149,8 @@ struct MqttPublisher {
 }
 
 impl MqttPublisher {
-    // Packet ids range from 1 to 65,535. Far fewer records than that are unacknowledged at the same time.
+    // Packet ids range from 1 to 65,535. This is enough, because far fewer records are unacknowledged at any
+    // time.
     fn id(&self) -> u16 {
         u16::try_from(self.sent % 65_535).unwrap_or(0) + 1
     }

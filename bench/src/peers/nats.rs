@@ -1,8 +1,10 @@
-//! NATS 2.9 in two ways: `JetStream` with a file store, and core NATS, which stores nothing.
+//! The driver for NATS 2.9, which is measured in two configurations: `JetStream` with a file store, and
+//! core NATS, which stores nothing.
 //!
-//! One stream holds all topics, each as a subject, which is the usual way to use NATS. JetStream acknowledges a record
-//! when it is in the page cache, with one server and with three; versions before 2.10 have no other way. Stored records
-//! are read by a push consumer without acknowledgements, which is the fastest way here.
+//! One stream holds all topics, and each topic is a NATS subject. This is the usual way to use NATS.
+//! JetStream acknowledges a record as soon as it is in the page cache, whether there is one server or three.
+//! Versions before 2.10 offer no other mode. Stored records are read by a push consumer without
+//! acknowledgements, because that is the fastest method here.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -24,14 +26,16 @@ use crate::wire::Wire;
 /// The name of the stream.
 const STREAM: &str = "BENCH";
 
-/// The first bytes that a client sends. Headers are on, so that the server reports a missing stream.
+/// The first bytes that a client sends. They enable message headers, which the server needs to report a
+/// missing stream.
 const HELLO: &[u8] =
     b"CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":true}\r\nPING\r\n";
 
 /// The beginning of JetStream's answer to a stored record.
 const STORED: &[u8] = b"{\"stream\":";
 
-/// The pause before a request is repeated to a cluster that has no leader yet, and the maximum number of attempts.
+/// A request is repeated while the cluster has no leader. `ASK_AGAIN` is the pause between attempts, and
+/// `ASKS_MAX` is the maximum number of attempts.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 const ASKS_MAX: usize = 300;
 
@@ -97,7 +101,8 @@ impl Way for Nats {
         if *self == Self::Core {
             return Ok(());
         }
-        // The leader of JetStream answers this request. A new cluster has no leader at first, and does not answer.
+        // Only JetStream's leader answers this request, so a new cluster does not answer until it has elected
+        // a leader.
         self.until(server, "$JS.API.STREAM.NAMES", |answer| !is_refused(answer))
             .context("JetStream has no leader")?;
         let config = format!(

@@ -1,8 +1,10 @@
-//! Redis 7.0 in three ways: one stream for each topic, one stream for all topics, and pub/sub, which stores nothing.
+//! The driver for Redis 7.0, which is measured in three configurations: one stream for each topic, one
+//! stream for all topics, and pub/sub, which stores nothing.
 //!
-//! Streams are persisted by the append-only file, synced at every write or each second, without snapshots. One stream
-//! for each topic has the highest write rate and gives direct access to a topic. One stream for all lets a reader wait
-//! for records of all topics (`XREAD BLOCK`); the topic is a field of the entry.
+//! Redis persists streams in its append-only file, which is synced either at every write or once a second.
+//! Snapshots are disabled. With one stream for each topic, the write rate is highest and a topic can be
+//! read directly. With one stream for all topics, a reader can wait for records of any topic
+//! (`XREAD BLOCK`), and each entry has a field that holds its topic.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -92,8 +94,8 @@ impl Way for Redis {
                 Box::new(Blocking { entries: Entries::new(2), heads: 0 })
             }
             (Self::PubSub, Wanted::Live) => Box::new(Pushed { at: 0, ready: false }),
-            // The remaining cases are not possible: Redis does not find streams by a pattern, and a reader does not
-            // wait on a thousand streams at once.
+            // The remaining combinations are not supported. Redis cannot select streams by a pattern, and a
+            // reader does not wait on a thousand streams at once.
             _ => return None,
         })
     }
@@ -103,8 +105,8 @@ struct RedisPublisher {
     load: Arc<Load>,
     share: Share,
     way: Redis,
-    // `heads` holds, for one topic after another, the part of the command that precedes the payload. `ends` holds the
-    // position at which each part ends.
+    // `heads` holds the command prefixes of all topics, one after another. A prefix is the part of the
+    // command before the payload. `ends` holds the position at which each prefix ends.
     heads: Vec<u8>,
     ends: Vec<usize>,
     sent: u64,

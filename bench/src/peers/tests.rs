@@ -1,5 +1,5 @@
-//! Tests that each protocol parser returns the same result for an answer that arrives at once, in
-//! pieces of seven bytes, and byte by byte.
+//! Tests that each protocol parser returns the same result whether an answer arrives all at once,
+//! in pieces of seven bytes, or byte by byte.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ fn aklight(kind: Kind) -> Aklight {
     Aklight { kind, ..Aklight::new(Path::new("aklight")) }
 }
 
-/// Passes bytes to a parser as a connection does, `step` more at a time. Bytes that the parser does
-/// not consume are passed again.
+/// Passes bytes to a parser as a connection does, adding `step` new bytes in each call. Bytes that
+/// the parser does not consume are passed again.
 fn show(
     bytes: &[u8],
     step: usize,

@@ -11,14 +11,14 @@ use crate::work::Unit;
 const WIDTH: f64 = 720.0;
 /// Where bars begin, to the right of the systems' names.
 const LEFT: f64 = 160.0;
-/// The space to the right of the longest bar, for its number.
+/// The space to the right of the longest bar, in which the bar's value is written.
 const RIGHT: f64 = 130.0;
 const BAR: f64 = 16.0;
 const STEP: f64 = 24.0;
 const HEAD: f64 = 34.0;
 const GAP: f64 = 14.0;
 
-/// The maximum number of figures in the chart of a row. The table of the report shows all of them.
+/// The maximum number of measured figures in one chart. Further figures appear only in the report's table.
 const FIGURES_MAX: usize = 6;
 
 /// Draws the chart of a row of the report. Returns `None` if there is nothing to draw.

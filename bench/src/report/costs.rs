@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use super::number::shown;
 use crate::counts::{ALLOCATIONS_MAX, Cost, INSTRUCTIONS_MAX, Spent};
 
-/// Returns the table of these costs, with the limits for the broker and the client together.
+/// Returns a table of the costs. The table also states the limits, which apply to the combined cost of the
+/// broker and the client.
 pub fn table(costs: &[Cost]) -> String {
     let mut out = format!(
         "| work | instructions per record, server + client | ≤ {} | allocations per record, server + client | ≤ {ALLOCATIONS_MAX} |\n|---|---|---|---|---|\n",

@@ -1,5 +1,5 @@
-//! Draws line charts that show how a figure changes as the size of records, or the number of connections or topics,
-//! grows.
+//! Draws line charts that plot a measured figure against the record size, the number of connections or the
+//! number of topics.
 
 use super::number::shown;
 use super::results::Results;
@@ -14,7 +14,8 @@ const RIGHT: f64 = 60.0;
 const HEAD: f64 = 48.0;
 const FOOT: f64 = 30.0;
 
-/// Draws two charts of a row of the report, one below the other: records a second, and processor time for each record.
+/// Draws two charts for a row of the report, one below the other. They show the records per second and the
+/// processor time per record.
 pub fn draw(row: &Row, results: &Results<'_>) -> String {
     let mut picture = Picture::new(WIDTH, 2.0 * HEIGHT);
     let figures = [(Unit::PerSecond, "records/s"), (Unit::Micros, "server CPU a record, µs")];

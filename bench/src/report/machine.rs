@@ -16,7 +16,7 @@ pub struct Machine {
     pub processor: String,
     /// The kernel's release.
     pub kernel: String,
-    /// The load average of the last minute, including the bench itself, at the end of the run.
+    /// The one-minute load average at the end of the run. It includes the load of the bench itself.
     pub load: String,
     /// How long a sync takes on the machine's disk, measured at the beginning of the run.
     pub sync: Sync,

@@ -1,4 +1,5 @@
-//! Looks up the measured figures of a run by row of the report, system and name of the figure.
+//! Looks up the measured figures of a run. A figure is identified by its row in the report, its system and
+//! its name.
 
 use crate::plan::Outcome;
 use crate::rows::{Goal, Row, Target};
@@ -31,7 +32,7 @@ impl<'a> Results<'a> {
         self.outcomes.iter().any(|outcome| outcome.row == row && !outcome.measures.is_empty())
     }
 
-    /// Returns the values of a figure of a system, each with its round.
+    /// Returns the values that were measured for one figure of one system, as pairs of round and value.
     pub fn rounds(&self, row: &str, system: &str, measure: &str) -> Vec<(u32, f64)> {
         self.outcomes
             .iter()
@@ -49,7 +50,8 @@ impl<'a> Results<'a> {
         spread(&rounds.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
     }
 
-    /// Returns the figures of a row, except processor time and peak memory, in the order in which they were measured.
+    /// Returns the names and units of a row's figures, in the order in which they were measured. Processor
+    /// time and peak memory are left out.
     pub fn measures(&self, row: &str) -> Vec<(&'static str, Unit)> {
         let mut found: Vec<(&'static str, Unit)> = Vec::new();
         for outcome in self.outcomes.iter().filter(|outcome| outcome.row == row) {

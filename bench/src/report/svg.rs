@@ -8,7 +8,8 @@ use std::fmt::Write as _;
 pub const INK: &str = "#767d86";
 /// The colour of AKLight.
 pub const OWN: &str = "#2f7fd8";
-/// The colour of AKLight's variants, such as `aklight cumulative`, and of its second curve in a chart.
+/// The colour of AKLight's variants, such as `aklight cumulative`. It is also used for AKLight's second
+/// curve in a chart.
 pub const OWN_PALE: &str = "#7fb2ea";
 /// The colour of the systems that AKLight is compared with.
 pub const PEER: &str = "#9aa1aa";

@@ -10,7 +10,8 @@ use crate::rows::{Goal, ROWS, Row, Target, Work};
 use crate::sizes::Sizes;
 use crate::work::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit, float};
 
-/// The columns of the table for servers. A system belongs to the column that its name begins with.
+/// The columns of the table for servers. A system is shown in the column whose title is a prefix of the
+/// system's name.
 const PEERS: [&str; 4] = ["aklight", "redis", "nats", "mosquitto"];
 
 /// The columns of the table for agents.
@@ -136,7 +137,8 @@ fn cell(
     Some(cell)
 }
 
-// Returns the ratio of AKLight's result to that of the best other system. Used for results that have no goal.
+// Returns AKLight's result divided by the best result of any other system. Used for results that have no
+// goal.
 fn to_the_best(results: &Results<'_>, row: &Row, measure: &'static str) -> Option<String> {
     let system = row.systems.first()?;
     let verdict = results.verdict(row, &Goal { system, measure, target: Target::Best(1.0) })?;

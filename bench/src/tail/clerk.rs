@@ -13,8 +13,8 @@ use crate::server::Fleet;
 use crate::usage::disk_bytes;
 use crate::work::float;
 
-/// The interval, in seconds, between scans of the broker's folder. This is often enough: a segment usually exists for
-/// longer than one interval, and retention applies its limits only every ten seconds.
+/// The interval, in seconds, between scans of the broker's folder. A scan rarely misses a segment, because
+/// retention runs only every ten seconds and a segment usually exists for longer than one interval.
 const FOLDER_EVERY: usize = 5;
 
 /// The figures of one second of a run.
@@ -84,8 +84,8 @@ impl Clerk {
     }
 }
 
-/// The log segments that were found in at least one scan of the broker's folder, and the number of segments in the last
-/// scan.
+/// Tracks the log segments in the broker's folder. It holds every segment that any scan has found, and the
+/// number of segments that the last scan found.
 #[derive(Debug, Default)]
 pub struct Segments {
     seen: BTreeSet<PathBuf>,

@@ -1,8 +1,9 @@
-//! One producer and its subscribers in one thread: the loop that all measurements with several readers share.
+//! Runs one producer and its subscribers in one thread. All measurements with several subscribers use this
+//! loop.
 //!
-//! Some systems drop records for subscribers that read too slowly. To avoid that, the producer is never more than a
-//! fixed number of records (the window) ahead of the slowest active reader. It does not wait for a subscriber that has
-//! been told to stop reading.
+//! Some systems drop records for subscribers that read too slowly. To avoid that, the producer stays at most
+//! a fixed number of records (the window) ahead of the slowest subscriber. A subscriber that the bench has
+//! paused on purpose does not hold the producer back.
 
 use anyhow::{Context, ensure};
 
@@ -81,9 +82,9 @@ impl Crowd {
         self.receivers[..readers].iter().map(|receiver| receiver.records).min().unwrap_or(0)
     }
 
-    /// Sends as many records as the window allows if `is_sending`, and reads for the first `readers` subscribers. Waits
-    /// if nothing was sent or received. Calls `tell` with the latency of each record that the first subscriber
-    /// receives.
+    /// Performs one step of the loop. If `is_sending` is set, sends as many records as the window allows. Then
+    /// reads records for the first `readers` subscribers, and waits if nothing was sent or received. Calls
+    /// `tell` with the latency of each record that the first subscriber receives.
     ///
     /// # Errors
     /// When the system fails, or falls silent before it has delivered all records.
@@ -118,8 +119,8 @@ impl Crowd {
         Ok(())
     }
 
-    // When the slowest reader is `window` records behind, no more are sent until it has read a quarter of them, as in
-    // the module `drive`.
+    // When the slowest subscriber is `window` records behind, sending pauses until it has read a quarter of
+    // these records. The module `drive` uses the same rule.
     fn fill(&mut self, room: u64) {
         self.filling |= room >= self.window / 4;
         if !self.filling {

@@ -1,5 +1,5 @@
-//! Measures how long a cluster acknowledges nothing after `kill -9` of its leader. The producer is connected to another
-//! server, and retries until it is answered.
+//! Measures how long a cluster stops acknowledging records after its leader is killed with `kill -9`. The
+//! producer is connected to a server other than the leader, and retries until it gets an answer.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -61,8 +61,9 @@ pub fn silence(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn connect(stage: &Stage<'_>, fleet: &Fleet<'_>, number: usize) -> anyhow::Result<Sender> {
-    // Offsets may have gaps after a retry, because records that were not acknowledged may be stored too. The publisher
-    // accepts gaps only if it shares the load with other connections. A step of 2 makes it assume one other connection.
+    // Offsets may have gaps after a retry, because unacknowledged records may have been stored too. The
+    // publisher accepts gaps only if other connections send records as well, so `step: 2` pretends that there
+    // is a second connection.
     let share = Share { first: 0, step: 2 };
     let publisher = stage.way.publisher(&stage.load, share);
     Sender::connect_for(fleet.address(number), publisher, PATIENCE_MS)

@@ -1,4 +1,4 @@
-//! Measures the deliveries a second from one producer to many subscribers that each receive all records.
+//! Measures the delivery rate from one producer to many subscribers. Each subscriber receives all records.
 
 use super::crowd::Crowd;
 use super::{Measure, Stage, Unit, costs, float, measure};

@@ -8,7 +8,7 @@ use crate::drive::pipelined;
 use crate::peers::Wanted;
 use crate::receive::Receiver;
 
-/// Measures the start, the memory, the disk usage and the recovery of a server.
+/// Measures a server's startup time, memory, disk usage and recovery time.
 ///
 /// # Errors
 /// When the system fails.

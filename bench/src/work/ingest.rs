@@ -4,11 +4,11 @@
 use super::{Measure, Stage, Unit, costs, float, measure};
 use crate::drive::pipelined;
 
-/// The number of records that a new server is sent before the measurement, so that connections, streams and topics
-/// exist.
+/// The number of warm-up records that are sent to a new server. They ensure that connections, streams and
+/// topics exist before the measurement begins.
 const WARM_UP: u64 = 10_000;
 
-/// Measures the records a second that one new server accepts.
+/// Measures how many records per second a single new server accepts.
 ///
 /// # Errors
 /// When the system fails.
@@ -16,7 +16,8 @@ pub fn alone(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     into(stage, 1)
 }
 
-/// Measures the records a second that a new cluster of three servers accepts. A majority acknowledges each record.
+/// Measures how many records per second a new cluster of three servers accepts. A majority of the servers
+/// acknowledges each record.
 ///
 /// # Errors
 /// When the system fails.

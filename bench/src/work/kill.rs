@@ -30,9 +30,9 @@ use crate::wire::{is_broken, wait};
 /// The number of times that the server is killed.
 const KILLS: u64 = 3;
 
-/// The upper limit, in nanoseconds, of the random delay before the server is killed. The delay begins when enough
-/// records are acknowledged. The limit is several hundred times as long as a batch takes, so that the signal may
-/// interrupt any step of the server's work.
+/// The upper limit, in nanoseconds, of the random delay before the server is killed. The delay begins when
+/// enough records are acknowledged. The server processes several hundred batches in this time, so the
+/// signal may interrupt any step of its work.
 const MOMENT_NS: u64 = 20_000_000;
 
 /// The state of a sent record. Records are indexed by their numbers.

@@ -1,10 +1,13 @@
 //! Measures the latency from a producer to a subscriber, at a rate that all systems can keep up with.
 //!
-//! Records are due on a fixed schedule, and latency is measured from the due time, not from the time of sending. A
-//! system that stalls is therefore charged for all records that waited (no coordinated omission). The bench sleeps
-//! until a record is due or arrives, as producers and subscribers do. Its own delay (a timer was 43 µs late on two
-//! virtual cores) is part of every system's figures. A bench that polls without sleeping is more exact, but takes one
-//! of two processors from servers that have several threads. When this was tried, the results depended on the system's
+//! Latency is measured from a record's scheduled send time, not from the time at which it was really sent.
+//! If a system stalls, the delay therefore counts for every record that had to wait (no coordinated
+//! omission).
+//!
+//! The bench sleeps until it must send or receive a record, as real producers and subscribers do. Every
+//! system's figures therefore include the bench's wake-up delay (a timer was 43 µs late on two virtual
+//! cores). Polling without sleeping would be more exact, but would occupy one of the two processors, which
+//! multi-threaded servers need. When polling was tried, the results depended on the operating system's
 //! scheduler, and not on the servers.
 
 use anyhow::{Context, ensure};
@@ -20,7 +23,7 @@ use crate::wire::wait_ns;
 /// The number of records a second.
 const RATE: u64 = 10_000;
 
-/// The time between the start of the round and the first due record, in nanoseconds.
+/// The time, in nanoseconds, from the start of the round to the scheduled send time of the first record.
 const LEAD_NS: u64 = 1_000_000;
 
 /// The round fails if nothing is received for `SILENCE_SECONDS` seconds.

@@ -1,9 +1,10 @@
-//! Measures how fast stored records are read again: all of them, one topic of a thousand, and a quarter selected by a
-//! wildcard.
+//! Measures how fast stored records are read back. There are three cases: all records, one topic out of a
+//! thousand, and a quarter of the records selected by a wildcard.
 //!
-//! The servers are filled once and keep their records from round to round. Each round uses a new connection and is
-//! measured from its first byte to the last record. Every record must arrive exactly once. To check this, the number of
-//! records and the sum of their numbers are compared with those that were sent.
+//! The servers are filled once and keep their records from round to round. Each round uses a new connection
+//! and is measured from its first byte to the last record. Every record must arrive exactly once. To check
+//! this, the bench counts the received records and adds up their record numbers. Both results must match
+//! the records that were sent.
 
 use anyhow::{Context, ensure};
 

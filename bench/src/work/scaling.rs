@@ -8,8 +8,8 @@ use crate::drive::{Sender, pipelined};
 use crate::load::Load;
 use crate::peers::Share;
 
-/// The maximum number of payload bytes in flight, whatever the size of a payload. It is a quarter of what a broker
-/// allows.
+/// The maximum number of unacknowledged payload bytes, for any payload size. This is a quarter of the
+/// broker's own limit.
 const WINDOW_BYTES: u64 = 64 << 20;
 
 /// The maximum number of bytes that are sent to measure one point of a curve.

@@ -1,7 +1,7 @@
 //! Measures how long one record takes when a producer waits for each reply before it sends the next record.
 //!
-//! The bench sleeps until the reply comes, as such a producer does. If the server acknowledges records as soon as they
-//! are in the page cache, most of the measured time is the time that two processors need to wake up.
+//! The bench sleeps until the reply arrives, as such a producer does. If the server acknowledges records
+//! without syncing them to disk, most of the measured time is spent waking up two processors.
 
 use super::{Measure, Stage, costs, percentiles};
 use crate::drive::one_in_flight;

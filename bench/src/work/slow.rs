@@ -1,13 +1,17 @@
-//! Measures what happens when one of ten subscribers stops reading: to the other nine, and to the one that stopped.
+//! Measures the effects when one of ten subscribers stops reading, both on that subscriber and on the other
+//! nine.
 //!
-//! At first all ten subscribers read. Then the tenth reads nothing for a while. Finally no more records are sent, and
-//! the tenth reads on. The nine are measured in the first two phases, at the pace of the slowest of them. The latency
-//! of a record is measured from the moment when it is handed to the socket. Because the window is always full, the
-//! latency includes the time that the record waits behind others. It is therefore only good for a comparison of the two
-//! phases. The row `live` measures latency at a moderate rate.
+//! There are three phases. In the first, all ten subscribers read. In the second, the tenth subscriber reads
+//! nothing. In the third, no more records are sent, and the tenth subscriber resumes reading. The other nine
+//! are measured in the first two phases, and the slowest of them sets the pace.
 //!
-//! The memory of a server that keeps records in memory also grows by the records themselves, whether or not subscribers
-//! read them.
+//! The latency of a record is measured from the moment when it is handed to the socket. The producer always
+//! sends as far ahead as it may, so the latency includes the time that the record waits behind other
+//! records. It is therefore only useful for comparing the two phases. The row `live` measures latency at a
+//! moderate rate.
+//!
+//! If a server keeps its records in memory, its measured memory growth includes these records, whether or
+//! not subscribers read them.
 
 use anyhow::ensure;
 use hdrhistogram::Histogram;
@@ -18,7 +22,8 @@ use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::drive::histogram;
 use crate::wire::wait_ns;
 
-/// The number of subscribers that read all the time. One more stops reading.
+/// The number of subscribers that read all the time. There is one additional subscriber, which stops
+/// reading.
 const FAST: usize = 9;
 
 /// How long, in seconds, the bench waits for the slow subscriber's next record before it assumes that no more will
@@ -55,7 +60,7 @@ pub fn one_stops(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-/// The measurements of one phase, for the subscribers that read.
+/// The results of one phase of the measurement. They cover the subscribers that keep reading.
 struct Phase {
     deliveries_a_second: f64,
     took: Histogram<u64>,

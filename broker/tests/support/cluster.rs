@@ -164,12 +164,12 @@ impl Cluster {
         text
     }
 
-    /// Sends any HTTP request to a broker.
+    /// Sends an arbitrary HTTP request to a broker.
     pub fn http(&self, id: u64, head: &str, body: &str) -> (u16, String) {
         try_http(self.seats[&id].http, head, body).expect("HTTP is served")
     }
 
-    /// Returns the cluster as a broker shows it, or `None` while the broker does not show it.
+    /// Returns a broker's reply to `GET /cluster`, or `None` if the request does not succeed.
     pub fn view(&self, id: u64) -> Option<Value> {
         let answer = try_http(self.seats[&id].http, "GET /cluster HTTP/1.1\r\n", "").ok();
         let (_, body) = answer.filter(|(status, _)| *status == 200)?;
@@ -182,15 +182,16 @@ impl Cluster {
         view["groups"].as_array()?.iter().find(|g| g["group"] == group).cloned()
     }
 
-    /// Returns the leader of a Raft group as broker `id` sees it. A broker counts as the leader
-    /// only if it has itself reported that it leads.
+    /// Returns the leader of a Raft group as broker `id` sees it. Returns `None` until the leader
+    /// itself has reported that it leads.
     pub fn leader(&self, id: u64, group: &str) -> Option<u64> {
         let group = self.group(id, group)?;
         let told = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
         group["leader"].as_u64().filter(|_| told)
     }
 
-    /// Waits until all running brokers agree that one of them leads a group, and returns that one.
+    /// Waits until all running brokers name the same running broker as the leader of a Raft group.
+    /// Returns the leader's id.
     pub fn agreed_leader(&self, group: &str) -> u64 {
         let running = self.running();
         wait_until(&format!("all agree who leads {group}"), || {

@@ -14,7 +14,8 @@ use super::{Nc, wait_for};
 /// The number of records that a client sends before it waits for answers.
 const WINDOW: u64 = 8;
 
-/// The pause before the next broker is tried. It keeps the search for a running broker cheap.
+/// The pause before the next broker is tried. It keeps clients from wasting processor time while
+/// they search for a running broker.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The number of keys of each client. There are several, so that both partitions get records.
@@ -140,9 +141,9 @@ impl Told {
     }
 }
 
-/// Produces numbered records until `ended` is set. With `once`, records that are unanswered when a
-/// connection breaks are sent again with the same numbers. Otherwise they are given up, because it
-/// is not known whether they are stored.
+/// Produces numbered records until `ended` is set. When a connection breaks, some records may be
+/// unanswered. With `once`, they are sent again with the same numbers. Without `once`, they are not
+/// sent again, because they may already be stored.
 fn produce(brokers: &[SocketAddr], told: &Told, ended: &AtomicBool) {
     let mut next = 1;
     for (connection, address) in (0..).zip(brokers.iter().cycle()) {

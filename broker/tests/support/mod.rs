@@ -13,8 +13,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// The flags for one partition that keeps two segments of 1 MiB. The segments are not compressed,
-/// so that they take as many bytes as were sent.
+/// The flags for a broker with one partition, which keeps two segments of 1 MiB each. The segments are
+/// not compressed, so their size on the disk matches the number of bytes that were sent.
 pub const TWO_SEGMENTS: [&str; 8] = [
     "--partitions",
     "1",
@@ -96,7 +96,7 @@ impl BrokerProcess {
     /// that was not read yet.
     pub fn wait_for_end(&mut self) -> (ExitStatus, String) {
         let status = wait_until("the broker ends", || self.child.try_wait().expect("a child"));
-        // The pipe of the log ends with the process.
+        // This does not block, because the pipe of the broker's log was closed when the process ended.
         (status, self.log.iter().collect::<Vec<_>>().join("\n"))
     }
 
@@ -138,7 +138,7 @@ pub fn holds(path: &Path, text: &[u8]) -> bool {
     place_of(&std::fs::read(path).expect("there"), text).is_some()
 }
 
-/// Flips a bit at the first place in a file that contains `text`.
+/// Flips a bit in the first occurrence of `text` in a file.
 pub fn damage(path: &Path, text: &[u8]) {
     let mut bytes = std::fs::read(path).expect("there");
     let at = place_of(&bytes, text).expect("stored");
@@ -147,8 +147,8 @@ pub fn damage(path: &Path, text: &[u8]) {
 }
 
 fn place_of(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    // Segments end with megabytes of preallocated zeros, which are skipped. On a busy machine, a
-    // debug build would search them for so long that an isolated broker would lose its leadership.
+    // The search skips the megabytes of preallocated zeros at the end of a segment. Searching them is slow
+    // in a debug build on a busy machine, and an isolated broker would lose its leadership in the meantime.
     const ZEROS: [u8; 4096] = [0; 4096];
     let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
     bytes[..bytes.len() - empty * ZEROS.len()].windows(text.len()).position(|window| window == text)
@@ -210,7 +210,7 @@ impl Nc {
         self.send_bytes(format!("{text}\n").as_bytes());
     }
 
-    /// Sends a line to a broker that may be killed in the meantime.
+    /// Sends a line. Returns an error instead of panicking, because the broker may be killed at any time.
     pub fn try_send(&mut self, text: &str) -> io::Result<()> {
         self.socket.write_all(format!("{text}\n").as_bytes())
     }
@@ -224,7 +224,8 @@ impl Nc {
         self.try_line().unwrap_or_else(|error| panic!("no line came: {error}"))
     }
 
-    /// Returns the next line from a broker that may be killed in the meantime.
+    /// Returns the next line. Returns an error instead of panicking, because the broker may be killed at any
+    /// time.
     pub fn try_line(&mut self) -> io::Result<Option<String>> {
         let mut line = Vec::new();
         if self.reader.read_until(b'\n', &mut line)? == 0 {
@@ -285,8 +286,8 @@ pub fn post(address: SocketAddr, path: &str, body: &str) -> (u16, String) {
     try_http(address, &head, body).expect("HTTP is served")
 }
 
-/// Sends any request. `head` is its first line and the headers that matter. Returns the status and
-/// the body.
+/// Sends an HTTP request. `head` holds the request line and any headers that the test needs. Returns the
+/// status and the body of the response.
 pub fn try_http(address: SocketAddr, head: &str, body: &str) -> io::Result<(u16, String)> {
     let mut socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(PATIENCE))?;

@@ -55,7 +55,8 @@ pub struct MuteArgs {
     reason: String,
 }
 
-/// The longest duration of a mute. To silence a rule forever, switch it off instead.
+/// The longest duration of a mute. A user who wants to silence a rule forever should switch the rule off
+/// instead.
 const MUTE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 fn mute_time(text: &str) -> Result<Duration, String> {
@@ -141,7 +142,8 @@ async fn containers(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
     Ok(topics.iter().filter_map(|known| name(&known.topic)).collect())
 }
 
-/// Fails if no consumer has the rule and no alert was recorded under its name.
+/// Fails if the rule is unknown. A rule is known if a consumer has it, or if an alert was recorded under
+/// its name.
 async fn check_rule(client: &mut Client, consumers: &[Watcher], rule: &str) -> anyhow::Result<()> {
     if rule == EVERY_RULE {
         return Ok(());

@@ -1,7 +1,9 @@
-//! `aklight alerts test`: sends a test message through every channel, and shows the results.
+//! `aklight alerts test`: sends a test message through every notification channel, and shows the
+//! results.
 //!
-//! The consumers send the messages, so the test uses the same channels as real alerts. If a channel is configured for
-//! this command but for no consumer, this command tests the channel itself and reports that no consumer has it.
+//! The consumers send the messages, so the test uses the same channels as real alerts. A channel may
+//! also be configured for this command only. The command then sends that test message itself, and
+//! reports that no consumer uses the channel.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -21,7 +23,8 @@ use crate::connect::{BrokerListArgs, block_on};
 use crate::output::{Output, OutputArgs, printable};
 use crate::watchers::{NOBODY, Watcher, watchers};
 
-/// How long the command waits until the messages are delivered. A mail server may scan a message for viruses first.
+/// How long the command waits until the messages are delivered. The time is long, because a mail server
+/// may scan a message for viruses first.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How long the command waits for a broker to start.
@@ -44,9 +47,12 @@ pub struct TestArgs {
     channels: ChannelArgs,
 }
 
-/// Sends the messages and shows their results. The exit code is 1 if a message did not arrive, if no consumer runs, if
-/// a channel is configured for this command but for no consumer, or if alerts are printed only in the consumers' own
-/// logs.
+/// Sends the test messages and shows their results. The exit code is 1 in any of these cases:
+///
+/// - A message did not arrive.
+/// - No consumer is running.
+/// - A channel is configured for this command, but no consumer uses it.
+/// - The consumers only print alerts in their own logs.
 pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
     let (mut answers, consumers) = block_on(async {
         let mut client = connected(&args.brokers).await?;
@@ -141,7 +147,7 @@ async fn ask(client: &mut Client, consumers: &[Watcher], by: &str) -> anyhow::Re
         "ts": clock.wall_ms(), "action": "test", "rule": EVERY_RULE, "match": "#", "by": by,
     });
     client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
-    // The console is not counted, because no message is sent to it.
+    // The channel `console` is not counted, because no test message is sent to it.
     let outside = |watcher: &Watcher| channels(watcher).filter(|name| *name != "console").count();
     let wanted: usize = consumers.iter().map(outside).sum();
     let began_ms = clock.monotonic_ms();

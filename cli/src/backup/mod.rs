@@ -1,11 +1,13 @@
 //! `aklight backup` and `aklight restore`: copy all data of a machine into one file, and back.
 //!
-//! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the folders of the
-//! brokers below `--dir` and the state that consumers store next to them ([`folders`]). A broker that is not part of a
-//! cluster may run while it is copied ([`pack`]). A backup is checked before it is restored ([`unpack`]).
+//! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the
+//! brokers' folders below `--dir`, and the state files of the consumers ([`folders`]). A broker that is
+//! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
+//! restored ([`unpack`]).
 //!
-//! The backup does not contain `spool/`, the records that producers could not send yet. A restore does not change this
-//! folder either, and a producer sends the records in it as soon as a broker accepts them.
+//! The folder `spool/` holds the records that producers could not send yet. It is not part of the
+//! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
+//! them.
 
 mod folders;
 mod pack;
@@ -79,7 +81,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a backup to a file. The file gets its name only when it is complete and on the disk.
+/// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
 fn into_file(dir: &Path, path: &Path) -> anyhow::Result<Packed> {
     if path.is_dir() {
         bail!("{0} is a folder: name a file in it, as {0}/aklight.tar.gz", path.display());
@@ -96,7 +98,8 @@ fn into_file(dir: &Path, path: &Path) -> anyhow::Result<Packed> {
         Ok(packed)
     });
     if written.is_err() {
-        // An error here is ignored, because the first error is the one to report.
+        // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
+        // reported instead.
         let _ = fs::remove_file(&unfinished);
     }
     written

@@ -1,12 +1,14 @@
-//! Writes a backup, also while a broker writes to its logs. A log is copied in a state that a power failure could have
-//! left.
+//! Writes a backup. A broker may write to its logs at the same time. The copy of a log then looks like a
+//! log after a power failure.
 //!
-//! A log can be opened after a crash if the order of writes was kept: every entry that the small files (such as `vote`
-//! and `checkpoint`) refer to must be in the segments. The small files are therefore read first, and the segments,
-//! which only grow, after them. If retention or a checkpoint changes the log during the read, the log is read again.
+//! Such a log can be opened if the order of writes was kept. The small state files (such as `vote` and
+//! `checkpoint`) refer to log entries, and all these entries must be in the segments. Segments only
+//! grow, so the small files are read first and the segments afterwards. If retention or a checkpoint
+//! changes the log during the read, the log is read again.
 //!
-//! Only a broker that is not part of a cluster is copied while it runs. Copies of several running brokers, made one
-//! after the other, would not match: the last one could hold entries that are missing in the others.
+//! A running broker is copied only if it is not part of a cluster. The brokers of a running cluster
+//! would be copied at different times, so the last copy could hold entries that are missing in the other
+//! copies.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -89,7 +91,8 @@ impl<W: Write> Packing<'_, W> {
         self.folder(at, |name| name == IDENTITY)?;
         for name in names(&self.dir.join(at))? {
             let log = at.join(&name);
-            // Only logs are copied. If the folder is a file system of its own, it also contains `lost+found`.
+            // The name is checked so that only logs are copied. The broker's folder may hold other entries, such as
+            // `lost+found` if the folder is the root of a file system.
             if data_dir::is_ours(&name) && name.ends_with(".log") {
                 self.log(&log)?;
                 self.packed.logs += 1;
@@ -98,8 +101,8 @@ impl<W: Write> Packing<'_, W> {
         Ok(())
     }
 
-    /// Adds the wanted files of a folder to the backup. Brokers and consumers always replace these files as a whole, so
-    /// each copy is complete.
+    /// Adds the files of a folder to the backup, if `is_wanted` accepts their names. No file is copied
+    /// half-written, because brokers and consumers always replace these files atomically.
     fn folder(&mut self, at: &Path, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         for name in names(&self.dir.join(at))? {
             let path = at.join(&name);
@@ -131,9 +134,10 @@ impl<W: Write> Packing<'_, W> {
         File::open(&path).with_context(|| format!("{} cannot be read", path.display()))
     }
 
-    /// Adds the current contents of a file to the backup. Batches are written one after another into preallocated
-    /// space, which holds zeros. The space after the last non-zero byte is copied as zeros, because batches may be
-    /// written there during the copy. Otherwise the copy could contain a later batch without the one before it.
+    /// Adds the current contents of a file to the backup. A segment ends with preallocated zeros, and the
+    /// broker may write batches there during the copy. This function therefore finds the last non-zero byte
+    /// first, and stores zeros for the rest of the file. Otherwise the copy could contain a later batch but
+    /// miss an earlier one.
     fn add(&mut self, path: &Path, file: File) -> anyhow::Result<()> {
         let metadata = file.metadata()?;
         let mut header = Header::new_gnu();
@@ -158,8 +162,8 @@ fn written(file: &File, size: u64) -> io::Result<u64> {
         let mut filled = 0;
         while filled < piece.len() {
             match file.read_at(&mut piece[filled..], begin + filled as u64)? {
-                // The segment was sealed during the read, and its preallocated space was released. The missing bytes
-                // are zeros.
+                // The file has become shorter, because the broker sealed the segment and released its preallocated
+                // space. The missing bytes count as zeros.
                 0 => break,
                 read => filled += read,
             }
@@ -176,8 +180,8 @@ fn written(file: &File, size: u64) -> io::Result<u64> {
 struct Snapshot {
     /// The small files: their names and contents.
     small: Vec<(&'static str, Vec<u8>)>,
-    /// The segments and the files that belong to them. They are open, so that they can still be read after they are
-    /// removed.
+    /// The segments and their auxiliary files. The files are kept open, so that they remain readable even if
+    /// the broker deletes them.
     files: Vec<(String, File)>,
 }
 
@@ -212,7 +216,8 @@ fn read(log: &Path, name: &str) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Opens the segments of a log and the files that belong to them. Returns `None` if one of them was just removed.
+/// Opens the segments of a log and their auxiliary files. Returns `None` if a file was deleted before it
+/// could be opened.
 fn open_all(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
     let mut files = Vec::new();
     for name in names(log)? {

@@ -1,8 +1,9 @@
 //! Restores a backup: unpacks it into a separate folder, checks it, and only then replaces the old data.
 //!
-//! A restored broker does not know the votes that it gave and the entries that it confirmed after the backup was made.
-//! If the broker is not part of a cluster, no other broker relies on them. In a cluster the other brokers rely on them,
-//! so a backup is not restored while another broker of the cluster runs.
+//! A restored broker has forgotten everything since the backup, including its votes in elections and the
+//! entries that it confirmed. This is harmless for a single broker. But in a cluster the other brokers
+//! rely on these votes and confirmations, so a restore is refused while another broker of the cluster
+//! runs.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -21,7 +22,8 @@ use tar::Archive;
 use super::folders::{OFFSETS, brokers, identity, names};
 use crate::verify::{Findings, folders as checks};
 
-/// The subfolder of the target folder in which a backup is unpacked.
+/// The name of the temporary folder into which a backup is unpacked. It is created inside the target
+/// folder.
 const BESIDE: &str = "restoring";
 
 /// The subfolder that holds the old data until the restored files have replaced it.
@@ -85,8 +87,8 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpa
         exchange(dir, &beside, &replaced, &new)?;
         Ok(unpacked)
     });
-    // Removes what is left of the unpacked backup. An error here is ignored, because the first error is the one to
-    // report.
+    // Removes what is left of the unpacked backup. A failure to remove it is ignored, so that it cannot hide
+    // an error of the restore itself.
     let _ = fs::remove_dir_all(&beside);
     unpacked
 }
@@ -147,14 +149,15 @@ fn refuse_beside_others(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves the old data aside and the backup into its place. Moves single files, because a folder may be a mount point or
-/// a link, and may hold files of other programs. If a step fails, all files are moved back.
+/// Moves the old data to the folder `replaced`, and moves the unpacked backup into its place. Files are
+/// moved one by one, because a folder may be a mount point or a link, and may hold files of other
+/// programs. If a step fails, all files are moved back.
 fn exchange(dir: &Path, beside: &Path, replaced: &Path, brokers: &[PathBuf]) -> anyhow::Result<()> {
     let mut moved = Vec::new();
     let done = move_all(dir, beside, replaced, brokers, &mut moved);
     let stuck = if done.is_ok() { 0 } else { move_back(&moved) };
     if stuck == 0 {
-        // If files remain in this folder, the next restore reports it.
+        // An error is ignored here, because the next restore reports any files that remain in this folder.
         let _ = fs::remove_dir_all(replaced);
     }
     done.with_context(|| match stuck {
@@ -177,8 +180,8 @@ fn make(dir: &Path, folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         fs::create_dir_all(folder)?;
         let owner = fs::metadata(dir)?;
-        // A failure to change the owner is ignored. The permission to do so is missing only in a container. A container
-        // has only one user, and that user is the one who needs the folder.
+        // A failure to change the owner is ignored, because it happens only in a container. A container has only
+        // one user, so the folder already has the right owner.
         let _ = chown(folder, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(())
@@ -203,7 +206,8 @@ fn move_all(
         make(dir, &here)?;
         fs::create_dir_all(&aside)?;
         let is_broker = folder != Path::new(OFFSETS);
-        // Two names stay in the folder: this process holds `lock`, and `lost+found` belongs to the file system.
+        // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it
+        // belongs to the file system.
         let is_replaced = |name: &str| {
             !is_broker || data_dir::is_ours(name) && !matches!(name, "lock" | "lost+found")
         };

@@ -1,11 +1,11 @@
-//! Starts, kills and restarts the brokers of an `aklight chaos` run. Each is a process of this program on the loopback
-//! interface.
+//! Starts, kills and restarts the brokers of an `aklight chaos` run. Each broker is a child process that
+//! runs this same program and listens on the loopback interface.
 //!
 //! Each broker has a folder for its data and a file for its output. Its ports are reserved, so that no other
 //! socket gets them while the broker is dead.
 //!
-//! Invariant: no broker outlives this process. A [`Broker`] that is dropped kills its process, and the kernel kills it
-//! if this process dies unexpectedly, even if the broker is paused.
+//! Invariant: no broker outlives this process. Dropping a [`Broker`] kills the broker's process. If this
+//! process dies unexpectedly, the kernel kills all brokers, including paused ones.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,8 +23,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::child;
 
-/// The size of a log segment, which is the smallest size that brokers accept. Many segments are then closed and opened
-/// within minutes. Each new segment needs disk space, so a broker soon notices that its disk is full.
+/// The size of a log segment. It is the smallest size that brokers accept, so that they start many new
+/// segments within minutes. Each new segment needs disk space, so a broker soon notices that its disk is
+/// full.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// How long a broker may take to shut down. `docker stop` allows the same time in the project's compose file.
@@ -107,10 +108,11 @@ impl Broker {
         let said = OpenOptions::new().create(true).append(true).open(&self.said);
         let said: File =
             said.with_context(|| format!("{} cannot be opened", self.said.display()))?;
-        // The kernel sends SIGKILL when this process dies, because a paused broker reacts to no other signal. An
-        // orderly shutdown is not needed, because no process is left to wait for it.
+        // If this process dies, the kernel sends the broker SIGKILL. That signal is used because a paused broker
+        // reacts to no other. An orderly shutdown is not needed, because no process is left to wait for the
+        // broker.
         let child = child::command(&self.args, Signal::SIGKILL)
-            // The variables in the user's environment are meant for other brokers.
+            // The environment is cleared, because the user may have set variables for other brokers.
             .env_clear()
             .stdout(Stdio::from(said.try_clone()?))
             .stderr(Stdio::from(said))
@@ -197,7 +199,7 @@ fn disk_bytes(folder: &Path) -> u64 {
     entries
         .map(|entry| match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
-            // A block is always 512 bytes here, whatever the block size of the disk is.
+            // `blocks()` always counts units of 512 bytes, whatever the block size of the disk is.
             Ok(metadata) => metadata.blocks() * 512,
             Err(_) => 0,
         })

@@ -5,8 +5,9 @@
 //! notice, so that the next visit begins with the records that were not acknowledged. After the producers have stopped,
 //! a visit lasts until the connection is lost or the run is over.
 //!
-//! The client library's `Subscription`, which reconnects by itself, is not used. It would hide details that the oracle
-//! (the checker that finds lost records) must know exactly. The module `link` explains this.
+//! This module does not use the client library's `Subscription`, because that type reconnects by itself.
+//! It would hide details that the oracle (the checker that finds lost records) must know exactly. The
+//! module `link` explains this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,13 +35,14 @@ const PAUSE_MS_MAX: u64 = 500;
 /// How often a consumer checks whether it must acknowledge records or close its connection.
 const TICK: Duration = Duration::from_millis(50);
 
-/// The token of every PING. At most one PING of a connection waits for its reply, so all can have the same token.
+/// The token that is sent with every PING. One token is enough, because a connection never has more than
+/// one unanswered PING.
 const TOKEN: &[u8] = b"acks";
 
 /// The highest offset of each partition that a consumer has received.
 pub type Reached = BTreeMap<PartitionId, Offset>;
 
-/// One persistent consumer, over all its connections.
+/// One persistent consumer. This state is kept from one connection to the next.
 pub struct ConsumerTask {
     course: Course,
     number: u32,
@@ -56,7 +58,8 @@ pub struct ConsumerTask {
 #[derive(Default)]
 struct Visit {
     subscribed: bool,
-    /// For each partition, the topic and the offset of the highest record that was received but not acknowledged yet.
+    /// For each partition, the topic and offset of the latest received record, if that record is not
+    /// acknowledged yet.
     taken: BTreeMap<PartitionId, (String, Offset)>,
     /// The acknowledgements that were sent before the last PING. `None` if no PING is waiting for its reply.
     on_the_way: Option<Vec<(PartitionId, Offset)>>,
@@ -162,8 +165,8 @@ impl ConsumerTask {
                     self.course.witness.confirmed(self.number, partition, upto);
                 }
             }
-            // The broker refuses an acknowledgement or the subscription for now. The consumer tries again on its next
-            // connection.
+            // The broker has refused an acknowledgement or the subscription with a temporary error. The consumer
+            // tries again on its next connection.
             Reply::Err(error) if error.code.is_passing() => return Err(error.to_string()),
             Reply::Err(error) => {
                 let text = format!("consumer {} was refused for good: {error}", self.number);

@@ -1,8 +1,9 @@
-//! A small disk for one broker: a tmpfs that can be filled completely with a ballast file, and freed again.
+//! A small disk for one broker: a tmpfs that is used to cause disk-full errors. A large file (the
+//! ballast file) fills the disk completely, and deleting the file frees the space again.
 //!
-//! It is mounted in a mount namespace that only this process and the brokers share. The kernel unmounts it when the
-//! last of these processes ends, for whatever reason. Mounting the disk needs root (CAP_SYS_ADMIN). Without root, the
-//! run reports this and continues without full disks.
+//! The disk is mounted in a mount namespace that only this process and the brokers share. The kernel
+//! unmounts it when the last of these processes ends, for whatever reason. Mounting the disk needs root
+//! (CAP_SYS_ADMIN). Without root, the run reports this and continues without disk-full faults.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -12,7 +13,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-/// The size of the pieces in which the ballast file, which fills the disk, is written. The last pieces are smaller.
+/// The number of bytes in each write to the file that fills the disk. The writes get smaller when the
+/// disk is almost full.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A disk that is small enough to be filled, mounted on the folder of a broker.
@@ -65,7 +67,7 @@ impl SmallDisk {
 
     /// Deletes the file that fills the disk. Does nothing if the disk is not filled.
     pub fn free(&self) {
-        // The file does not exist if the disk was never filled.
+        // An error is ignored, because the file does not exist if the disk was never filled.
         let _ = fs::remove_file(&self.ballast);
     }
 }

@@ -1,6 +1,6 @@
-//! Ends a run of `aklight chaos`: waits until the repaired cluster has settled, which means that all clients are served
-//! and all brokers hold the same records. Then reads these records, and compares them with the replies that clients
-//! received.
+//! Ends a run of `aklight chaos`. This module first waits until the repaired cluster has settled: all
+//! clients are served, and all brokers hold the same records. It then reads these records, and compares
+//! them with the replies that clients received.
 //!
 //! ```text
 //!  healed ─► producers get their last answers ─► a new record in each partition ─► consumers reach it
@@ -29,7 +29,7 @@ use super::witness::{SETTLE_MAX_S, Sending, Topics};
 /// How long a broker may take to answer while no fault is active.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often an expected condition is checked again.
+/// The interval between two checks while the run waits for a condition.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// The number of records that are requested at once when the brokers' copies are read.
@@ -75,8 +75,8 @@ pub async fn settle(
 
 type Probes = BTreeMap<(PartitionId, bool), Offset>;
 
-/// Appends two records to each partition, one under an even-numbered and one under an odd-numbered topic. Returns their
-/// offsets.
+/// Appends two test records to each partition, and returns their offsets. One record has an
+/// even-numbered topic, and the other has an odd-numbered topic.
 async fn probe(course: &Course) -> Probes {
     let mut probes = Probes::new();
     let mut broker = 0;
@@ -95,7 +95,8 @@ async fn probe_at(course: &Course, broker: usize, probes: &mut Probes) -> Result
     let partitions = link.partitions().await?;
     let connection = course.witness.connection();
     for topic in [0_u16, 1] {
-        // Records without a key go to each partition in turn.
+        // The broker assigns records without a key to the partitions in turn, so this loop reaches every
+        // partition.
         while partitions.iter().any(|p| !probes.contains_key(&(p.id, topic == 1))) {
             let record = course.witness.sends(Sending { connection, key: 0, topic, once: None });
             let ((key, payload), name) = (fields(0, record), course.witness.topic(topic));
@@ -120,7 +121,8 @@ async fn probe_at(course: &Course, broker: usize, probes: &mut Probes) -> Result
     Ok(())
 }
 
-/// Waits until a consumer has received the test records (probes) of its topics, and therefore every record before them.
+/// Waits until a consumer has received the test records (probes) of its topics. The consumer has then
+/// also received all earlier records.
 async fn catches_up(topics: Topics, mut reached: watch::Receiver<Reached>, probes: &Probes) {
     let is_there = |reached: &Reached| {
         probes

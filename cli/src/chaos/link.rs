@@ -1,9 +1,9 @@
 //! One connection of a producer or consumer to a broker: sends commands, receives replies, and limits how long it waits
 //! for them.
 //!
-//! The clients in `common` reconnect by themselves and hide how they do it. The oracle, which checks the replies that
-//! clients received, must see every reply and every lost connection as it happened, so this module uses the protocol
-//! directly.
+//! The clients in `common` reconnect by themselves and hide how they do it. This module uses the
+//! protocol directly instead, because the oracle (the checker that finds lost records) must see every
+//! reply and every lost connection.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long opening a connection may take. On loopback and in a container's network it succeeds at once or not at all.
+/// How long opening a connection may take. The limit is short, because on loopback and in a container's
+/// network a connection opens at once or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The buffer space that is reserved for each read from the socket.
@@ -29,7 +30,8 @@ pub struct Link {
     out: BytesMut,
     clock: SharedClock,
     patience_ms: u64,
-    /// The time at which bytes were last received, or at which the wait for a reply began.
+    /// The start of the broker's current silence: the time at which bytes last arrived or the wait for a
+    /// reply began.
     heard_ms: u64,
 }
 

@@ -1,9 +1,10 @@
 //! `aklight chaos`: breaks a cluster on purpose while it is under load, and checks that it loses nothing.
 //!
-//! It creates a cluster on this machine, sends records to it, and breaks it in an order that a seed chooses. Then it
-//! repairs the cluster, and compares the replies that clients received with the records that each broker holds at the
-//! end. It also compares the brokers' folders with each other. With `--against` it loads and checks a cluster that
-//! somebody else breaks.
+//! The command creates a cluster on this machine, sends records to it, and causes faults in an order
+//! that a random seed determines. Then the command repairs the cluster, and checks that each broker's
+//! records match the replies that clients received. It also compares the brokers' folders with each
+//! other. With `--against`, the command only sends records to an existing cluster and checks them, while
+//! somebody else causes the faults.
 //!
 //! ```text
 //!  producers, product ──records──► brokers ──records, offsets, leaders──► consumers, watch, ending
@@ -13,11 +14,11 @@
 //!  all clients of the brokers ──what they observe──► witness ──► oracle ──► violations
 //! ```
 //!
-//! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
-//! [`product`] and [`consumers`] create the load; all but `product` use [`link`] for their connections. [`watch`]
-//! observes the brokers. [`witness`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds
-//! lost, changed and repeated records. [`ending`] waits until the repaired cluster has settled and reads it, and
-//! [`story`] prints.
+//! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk.
+//! [`producers`], [`product`] and [`consumers`] create the load; all but `product` use [`link`] for
+//! their connections. [`watch`] observes the brokers. [`witness`] reports what all of them observe to
+//! the oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits
+//! until the repaired cluster has settled and reads it, and [`story`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -82,8 +83,9 @@ const AGAINST_ANSWER_MAX_MS: u64 = 180_000;
 const PLAIN_PRODUCERS: u32 = 3;
 const ONCE_PRODUCERS: u32 = 2;
 
-/// The base size of the small disk that one broker gets for disk-full faults. Space for the producers' records is added
-/// to it. Open log segments need a part of the base size, and the rest is a reserve.
+/// The base size of the small disk that one broker gets for disk-full faults. The actual size is this
+/// value plus the space for the producers' records. The base size covers the open log segments and a
+/// reserve.
 const SMALL_DISK_BYTES: u64 = 256 << 20;
 
 /// The maximum disk space that a record takes. This includes its share of the batch header, which is large in small

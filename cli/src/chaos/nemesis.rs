@@ -1,8 +1,9 @@
 //! Breaks the cluster with one fault after another. The seed chooses the faults, and each is repaired before the next.
 //!
-//! Invariant: every fault can be repaired. Of several brokers at most one is broken at a time. The exception is `kill
-//! -9` of all brokers at once, which their disks survive. [`Nemesis::heal`] repairs everything from any state, also
-//! when a fault was interrupted halfway.
+//! Invariant: every fault can be repaired. In a cluster of several brokers, at most one broker is broken
+//! at a time. The only exception kills all brokers at once with SIGKILL, which leaves their disks
+//! intact. [`Nemesis::heal`] repairs everything from any state, even when a fault was interrupted
+//! halfway.
 //!
 //! Two kinds of faults are tested elsewhere: the simulation cuts single connections and loses packets, and `.ci/chaos`
 //! cuts the network of containers.
@@ -41,8 +42,8 @@ const REST_MS: std::ops::Range<u64> = 500..3_000;
 /// How long a slow broker delays each message to another broker, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 20..400;
 
-/// How long all brokers may take to answer after a fault is repaired. This allows for an election, and for a restart
-/// that reads the end of each log, on a busy machine.
+/// How long it may take until all brokers answer after a fault is repaired. Even on a busy machine, this
+/// is enough for an election and a restart. A restarting broker must read the end of each log.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
 /// How long one broker may take to answer one check.
@@ -51,7 +52,8 @@ const LOOK_MAX: Duration = Duration::from_secs(6);
 /// How long to wait before a broker that did not answer is asked again.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// How many times a broker is told to end its simulated failure before this counts as an error.
+/// The maximum number of attempts to end a broker's simulated failure. If all attempts fail, an error is
+/// reported.
 const ALIVE_TRIES_MAX: usize = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -35,11 +35,12 @@ use super::witness::{Sending, TOPICS};
 /// How often a producer sends the records that are due.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The maximum number of records of one producer that wait for an answer. It keeps producers from flooding a broker
-/// that hangs, and is well below the limit of the protocol for PRODUCE_ONCE.
+/// The maximum number of unanswered records of one producer. The limit keeps a producer from flooding a
+/// broker that hangs. It is well below the number that the protocol allows for the command PRODUCE_ONCE.
 const OWED_MAX: usize = 512;
 
-/// The number of keys of one producer. About one of four records has no key.
+/// The number of different keys that one producer uses. About a quarter of its records are sent without
+/// a key.
 const KEYS: u32 = 12;
 
 /// The range, in milliseconds, from which each connection's time limit for replies is chosen.
@@ -49,7 +50,7 @@ const PATIENCE_MS: std::ops::Range<u64> = 2_000..10_000;
 /// once. It is not zero, because connecting to a closed port in a tight loop would test nothing.
 const PAUSE_MS_MAX: u64 = 400;
 
-/// One producer, over all its connections.
+/// One producer. This state is kept from one connection to the next.
 pub struct ProducerTask {
     course: Course,
     number: u32,
@@ -152,8 +153,9 @@ impl ProducerTask {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
                 leaves |= self.take(&reply, owed)?;
             }
-            // Waits for the outstanding answers before the connection is closed, so that fewer outcomes are unknown.
-            // The next connection goes to another broker and sends the unanswered records of PRODUCE_ONCE again.
+            // The producer waits for the outstanding answers before it closes the connection, so that fewer outcomes
+            // are unknown. It then connects to another broker. If it uses PRODUCE_ONCE, it sends its unanswered
+            // records again there.
             leaves |= self.course.is_at(Stage::Draining);
             if leaves && owed.is_empty() {
                 return Ok(());

@@ -1,12 +1,14 @@
-//! Sends records with AKLight's own client, [`Producer`], which goes to another broker by itself.
+//! Sends records with AKLight's own client, [`Producer`], which switches to another broker
+//! automatically.
 //!
-//! The producers in `producers.rs` use the protocol directly, so that the oracle, which finds lost and repeated
-//! records, knows every answer. This module also tests the client that all users have, which must neither lose nor
-//! duplicate a record.
+//! The producers in `producers.rs` use the protocol directly, so that the oracle (the checker that finds
+//! lost and repeated records) knows every answer. They do not test the client library that real programs
+//! use, so this module does. The library must neither lose nor duplicate a record.
 //!
-//! The oracle checks that records with the same key keep their order, but only within one connection. A record that is
-//! sent again may be stored after later ones, and the client does not report when it sends a record again. Each record
-//! is therefore reported as sent on a connection of its own, so that this order is not checked.
+//! The oracle checks that records with the same key keep their order, but only within one connection. A
+//! record that is sent again may be stored after later ones, and the client does not report when it
+//! sends a record again. This module therefore reports a new connection number for each record, so that
+//! the oracle does not check their order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +24,14 @@ use super::course::{Course, Stage};
 use super::producers::{fields, key_of, topic_of};
 use super::witness::Sending;
 
-/// How often the records that are due are sent.
+/// The interval at which the producer sends the records that are due.
 const TICK: Duration = Duration::from_millis(20);
 
 /// The maximum number of records that wait for an answer. The other producers have the same limit.
 const WAITING_MAX: usize = 512;
 
-/// How long a broker may be silent. This is shorter than the client's default, as an impatient user might set it.
+/// How long the client waits for a broker's reply. The value is shorter than the client's default, to
+/// imitate the setting of an impatient user.
 const PATIENCE: Duration = Duration::from_secs(6);
 
 /// Sends records until the sending phase of the run ends. Then waits until every record is answered or the run is over.

@@ -1,9 +1,10 @@
 //! Observes the brokers: which end offset each of them reports for each partition, and which broker leads in which term
 //! (the time between two elections).
 //!
-//! The end offsets are read over the line protocol, on a connection that is closed when its broker stops. On one
-//! connection the reported offsets never decrease, and they include every record that was acknowledged before the
-//! request. Leaders and terms are read over HTTP, 70 ports above the line protocol, from brokers that serve `/cluster`.
+//! The end offsets are read over the line protocol, on a connection that is closed when its broker
+//! stops. On one connection the reported offsets never decrease, and they include every record that was
+//! acknowledged before the request. Leaders and terms are read over HTTP, from brokers that serve
+//! `/cluster`. The HTTP port is the port of the line protocol plus 70.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use crate::connect::http_beside;
 /// How often the brokers are asked.
 const ASK_EVERY: Duration = Duration::from_millis(700);
 
-/// How long a broker may take to answer. It may have to wait for other brokers.
+/// How long a broker may take to answer. The time is long, because the broker may have to wait for other
+/// brokers.
 const PATIENCE: Duration = Duration::from_secs(7);
 
 /// How long an HTTP request may take. A broker that takes longer is paused or dead.
@@ -42,8 +44,8 @@ async fn ends_of_one_life(course: &Course, number: usize, broker: BrokerId) -> R
     let life = course.witness.connection();
     loop {
         let question = course.witness.asks_ends();
-        // A broker that knows no leader of a partition reports the end offset of its own copy, which may be incomplete.
-        // Such an offset is ignored.
+        // Partitions without a known leader are skipped. For such a partition, the broker reports the end offset
+        // of its own copy, which may be incomplete.
         let sure = |partition: &PartitionInfo| partition.leader.is_some();
         for partition in link.partitions().await?.into_iter().filter(sure) {
             course.witness.end_seen(broker, life, (partition.id, partition.end), question);

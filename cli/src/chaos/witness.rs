@@ -1,8 +1,9 @@
 //! Collects the observations of all clients, and passes them to the oracle, which finds lost, changed and repeated
 //! records. Also provides the counts for the report at the end.
 //!
-//! All clients share one [`Witness`]. It numbers records in the order in which they are first sent. Every call takes
-//! the same lock. An event at one client is therefore reported before any event that it causes at another client.
+//! All clients share one [`Witness`]. It numbers records in the order in which they are first sent. All
+//! its methods take the same lock, so a cause at one client is always reported before its effect at
+//! another client.
 //!
 //! Each record identifies itself: its topic is `chaos/<run>/even|odd/<topic>`, its key is a number (or empty for 0),
 //! and its payload is the number of the record. Any other record does not belong to this run.
@@ -18,9 +19,10 @@ use aklight_oracle::{Counts, Event, Limits, Once, Oracle, Outcome, RecordId, See
 /// The number of topics to which records are sent. Half of them have even numbers, half odd ones.
 pub const TOPICS: u16 = 16;
 
-/// The maximum time from the end of all faults until the cluster serves all clients and its brokers hold the same
-/// records, in seconds. It allows for an election or two, a restart of every broker, and clients that notice a failure
-/// only after their time limit (10 s) and wait between attempts (5 s).
+/// The maximum time, in seconds, that the cluster may take to recover after the last fault. It must then
+/// serve all clients, and all brokers must hold the same records. The time allows for an election or two
+/// and a restart of every broker. It also allows for a client's timeout (10 s) and its wait between
+/// attempts (5 s).
 pub const SETTLE_MAX_S: u64 = 60;
 
 /// How long brokers keep records. They run with the default of `--retention-hours`, which is seven days.
@@ -28,7 +30,8 @@ const KEEP_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
 const LIMITS: Limits = Limits { settle_us_max: SETTLE_MAX_S * 1_000_000, keep_us: KEEP_US };
 
-/// The placeholder key and topic numbers that are reported for records that do not belong to this run.
+/// Placeholders for the key number and the topic number. They are reported for a record that does not
+/// belong to this run.
 const FOREIGN_KEY: u32 = u32::MAX;
 const FOREIGN_TOPIC: u16 = u16::MAX;
 
@@ -117,7 +120,8 @@ impl Witness {
     }
 
     fn state(&self) -> MutexGuard<'_, Judgement> {
-        // The lock is used even after a panic. A panic ends the run anyway, and the history up to that point is valid.
+        // A poisoned lock is used anyway, because the history up to the panic is valid, and the panic ends the
+        // run.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -209,8 +213,9 @@ impl Witness {
         question
     }
 
-    /// Reports the end offset that a broker returned for a partition. `life` identifies one lifetime of the broker's
-    /// process. The number of the connection is used for it, because a connection never outlives the process.
+    /// Reports the end offset that a broker returned for a partition. `life` identifies the broker's
+    /// process, and differs after a restart. The caller passes the number of its connection as `life`,
+    /// because a connection never outlives the process.
     pub fn end_seen(&self, broker: BrokerId, life: u32, end: (PartitionId, Offset), question: u64) {
         let (partition, end) = end;
         let question = Some(question);
@@ -273,8 +278,9 @@ impl Witness {
         (state.oracle.counts(), state.silence)
     }
 
-    /// Ends the observation. Returns the errors that were reported with [`Witness::wrong`], the violations that the
-    /// oracle found, and the number of further violations that are not listed. Nothing may be reported afterwards.
+    /// Ends the observation, so nothing may be reported afterwards. Returns three values: the errors that
+    /// were reported with [`Witness::wrong`], a list of the violations that the oracle found, and the number
+    /// of violations that were left out of this list.
     pub fn finish(&self) -> (Vec<String>, Vec<Violation>, u64) {
         let mut state = self.state();
         let oracle = std::mem::replace(&mut state.oracle, Oracle::new(LIMITS));
@@ -385,7 +391,8 @@ mod tests {
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
             let record = witness.sends(sending);
             clock.advance_us(later_us);
-            // A record that is not acknowledged does not end the measured period without ACKs.
+            // The witness measures the longest time without an ACK. A record with an unknown outcome must not
+            // interrupt that time.
             let unknown = witness.sends(sending);
             witness.answered(unknown, Outcome::Unknown);
             witness.answered(record, Outcome::Acked(PartitionId(0), Offset(offset)));

@@ -1,8 +1,8 @@
 //! `aklight cluster status`: prints the state of the cluster, once or every second.
 //!
-//! With `--watch` each state is printed below the one before, after a list of the changes, so that an election and its
-//! effects can be read again later. If no broker answers, the command prints one line and continues, because users need
-//! the command most while brokers fail.
+//! With `--watch`, the command prints a list of the changes and then the new state. Earlier output is
+//! not erased, so the user can scroll back to an election and its effects. If no broker answers, the
+//! command prints one line and continues, because users need the command most while brokers fail.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::output::{Format, Output, OutputArgs};
 
 use super::view::View;
 
-/// How often `--watch` asks for the state. An election takes about a second.
+/// How often `--watch` asks for the state. The interval matches the duration of an election, which is
+/// about a second.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// The arguments of `aklight cluster status`.

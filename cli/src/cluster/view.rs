@@ -1,15 +1,15 @@
 //! Formats the state of a cluster (`GET /cluster`) as tables, and lists the changes between two states.
 //!
-//! Fields that a later version adds are ignored, and missing fields are empty, so that two neighbouring versions
-//! understand each other. This module does no input or output.
+//! Unknown fields are ignored, and missing fields are treated as empty. The command therefore also works
+//! with a broker of the previous or the next version. This module does no input or output.
 
 use serde::Deserialize;
 
 use crate::output::printable;
 
-/// The smallest lag behind the leader, in log entries, at which a replica counts as delayed. The command reports that
-/// a replica has caught up only if the replica was delayed. Smaller lags last only a moment, and come and go under
-/// load.
+/// The threshold, in log entries behind the leader, for the message that a replica has caught up. The
+/// message is printed when the replica's lag falls below this value. Smaller lags are ignored, because
+/// they appear and disappear all the time under load.
 const BEHIND_NOTED: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.
@@ -78,8 +78,8 @@ impl View {
         (header, self.brokers.iter().map(row).collect())
     }
 
-    /// Returns the heading and the rows of the table of partitions and metadata (groups). It has a column for each
-    /// member, which says how many entries the member is behind the leader.
+    /// Returns the heading and the rows of a table with one row for each replicated log (a partition or the
+    /// metadata). Each broker has a column, which shows how many entries the broker is behind the leader.
     pub fn groups_table(&self) -> (Vec<String>, Vec<Vec<String>>) {
         let mut header = ["GROUP", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
         header.extend(self.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));

@@ -6,11 +6,12 @@ use serde_json::Value;
 
 use crate::output::printable;
 
-/// How long a machine may send no records before this is reported as a problem. Machines send records once a second.
+/// The time without records from a machine after which a problem is reported. Machines normally send
+/// records once a second.
 const SILENT_MS: u64 = 60_000;
 
-/// How long a consumer may write no records before it counts as not working. Consumers write a record every four
-/// seconds.
+/// The time without records from a consumer after which it counts as not working. Consumers normally
+/// write a record every four seconds.
 const CONSUMER_SILENT_MS: u64 = 20_000;
 
 /// The smallest difference between two clocks that is reported.
@@ -30,7 +31,7 @@ pub struct Answers {
     pub cluster: Value,
     /// The local time when the broker was asked, in Unix milliseconds.
     pub asked_ms: u64,
-    /// The newest record of each machine about the CPU and memory use of its producer.
+    /// For each machine, the newest record about the CPU and memory use of its producer.
     pub costs: Value,
     /// The newest records in which users marked machines as removed (`aklight forget`).
     pub infos: Value,
@@ -38,7 +39,7 @@ pub struct Answers {
     pub disks: Value,
     /// The newest record of each consumer.
     pub consumers: Value,
-    /// The newest record of each channel (such as e-mail) that says whether a message was delivered.
+    /// For each notification channel (such as e-mail), the newest record about the delivery of a message.
     pub deliveries: Value,
 }
 
@@ -48,7 +49,7 @@ pub struct Answers {
 pub enum Level {
     /// There is no problem.
     Ok,
-    /// The reported state may be intended.
+    /// The finding is worth knowing, but the user may have intended this state.
     Note,
     /// Alerts may not arrive, or records may not be stored.
     Bad,
@@ -196,7 +197,7 @@ fn machines(costs: &Value, infos: &Value) -> Vec<Finding> {
 
 fn disks(disks: &Value) -> Vec<Finding> {
     let now = disks["now"].as_u64().unwrap_or_default();
-    // A disk that was removed has only old records.
+    // Disks without a recent record are skipped, because they have been removed.
     let is_there = |record: &&Value| {
         now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= DISK_GONE_MS
     };

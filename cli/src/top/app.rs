@@ -1,7 +1,8 @@
-//! The state of the screen, and how keys change it. A key changes the state and may return an effect for the caller.
-//! Does no I/O.
+//! The state of the screen, and how keys change it. A key changes the state and may return an action
+//! that the caller must carry out (an effect). Does no I/O.
 //!
-//! The selection is stored as a container or an alert, not as a line, because the list may be sorted again at any time.
+//! The selection identifies a container or an alert, not a line number, because the list may be sorted
+//! again at any time.
 
 use aklight_common::client::{Message, SubscriptionEvent};
 use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
@@ -83,8 +84,8 @@ pub struct App {
     pub model: Model,
     /// The state of the connection to a broker.
     pub link: Link,
-    /// Whether the stored records have been read. Before that, an empty list does not mean that there are no
-    /// containers.
+    /// Whether the stored records have been read. Until then, the list may be empty even though containers
+    /// exist.
     pub loaded: bool,
     /// The current page.
     pub page: Page,
@@ -205,8 +206,8 @@ impl App {
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
                 self.say(format!("not {} {about}: {error}", deed.done()), true);
             }
-            // No message is needed, because the header already shows that the connection is lost, and these requests
-            // are repeated regularly.
+            // The failure is not shown to the user, because the header already shows that the connection is lost.
+            // These requests are repeated regularly anyway.
             BrokerAnswer::Failed(Ask::Cluster | Ask::Time, _) => {}
             BrokerAnswer::Failed(ask, error) => {
                 self.say(error, true);
@@ -216,8 +217,8 @@ impl App {
         None
     }
 
-    /// Sets the app's current time to the broker's time, and remembers its difference from the local clock. All
-    /// other times are compared with the app's current time.
+    /// Sets the app's current time to `broker_ms`, and remembers the difference between the broker's clock
+    /// and the local clock. The app uses its current time as the reference for all timestamps.
     pub fn compare(&mut self, broker_ms: u64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         self.ahead_ms = self.ahead_ms.saturating_add(signed(broker_ms) - signed(self.now_ms));
@@ -373,7 +374,8 @@ impl App {
         (page == Page::Cluster).then_some(Effect::Ask(Ask::Cluster))
     }
 
-    /// Returns the selected container, or the first one of the list if the selected one is not listed.
+    /// Returns the selected container. If the list does not contain it, returns the first container of the
+    /// list.
     fn selected_row(&self) -> Option<Key> {
         let rows = self.rows();
         let chosen = rows.iter().find(|row| Some(row.key) == self.selected.as_ref());

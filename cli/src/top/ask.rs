@@ -1,8 +1,8 @@
-//! Requests to a broker outside the subscription: for stored records, for the state of the cluster, and to store
-//! actions on alerts.
+//! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
+//! records, read the state of the cluster, or store a user's action on an alert.
 //!
-//! Each request has a connection of its own, so that a slow one does not delay the others. If the broker is gone, the
-//! request fails, and the caller repeats it if it still needs the reply.
+//! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
+//! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
 
 use aklight_common::Pattern;
 use aklight_common::client::{
@@ -20,7 +20,7 @@ use crate::http::HttpArgs;
 /// are not fetched, and a chart has a gap before the live records.
 const RECORDS_MAX: usize = 20_000;
 
-/// How far back the small charts of the list go.
+/// The time span of history that is fetched for the small charts in the list of containers.
 const LIST_MS: u64 = 120_000;
 
 /// The time spans of the charts of a container: `MINUTES_MS` for charts of single samples, and `DAY_MS` for charts of
@@ -41,7 +41,8 @@ pub enum Ask {
     Cluster,
     /// The broker's time.
     Time,
-    /// Store an action on an alert: the action, the alert's name, and the record to store.
+    /// Stores a user's action on an alert. The fields are the action, the alert's name, and the record to
+    /// store.
     Act(Deed, String, String),
 }
 
@@ -67,7 +68,8 @@ pub enum BrokerAnswer {
 pub struct Members {
     /// The information that every broker gives over the line protocol.
     pub info: ClusterInfo,
-    /// The information that one broker gives over HTTP, if it was reached and belongs to the same cluster.
+    /// The state of the cluster, as one broker reports it over HTTP. `None` if no broker answered over HTTP,
+    /// or if the answer was about another cluster.
     pub view: Option<View>,
     /// When the information was received, in milliseconds.
     pub at_ms: u64,
@@ -119,8 +121,8 @@ impl Asker {
         Ok(answer)
     }
 
-    /// Returns what a broker reports over HTTP, if it belongs to this cluster. The user may have given HTTP addresses
-    /// of another cluster.
+    /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about
+    /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
     async fn view(&self, info: &ClusterInfo) -> Option<View> {
         let view: View =
             serde_json::from_value(self.http.any().ok()?.get("/cluster").await.ok()?).ok()?;
@@ -132,8 +134,8 @@ impl Asker {
     }
 }
 
-/// Returns the newest record of each topic that is shown. For a machine that a user chose to forget, it returns only
-/// the record that marks the machine as forgotten.
+/// Returns the newest record of each topic that `aklight top` shows. If a user has removed a machine
+/// with `aklight forget`, its records are left out, except for the record that marks it as forgotten.
 pub async fn newest(client: &mut Client) -> Result<Vec<Message>, ClientError> {
     let mut found = Vec::new();
     for pattern in ["info/docker/#", "metrics/docker/#", "alerts/#", "consumers/+"] {
@@ -165,8 +167,8 @@ async fn everything(
     Ok(BrokerAnswer::Everything(key.clone(), stored, rollups))
 }
 
-/// Returns the records that were measured since `from_ms`. The list is empty if the pattern is longer than a topic can
-/// be.
+/// Returns the matching records that were measured since `from_ms`. Returns an empty list if the pattern
+/// exceeds the maximum length of a topic.
 async fn since(
     client: &mut Client,
     pattern: &str,

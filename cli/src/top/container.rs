@@ -1,9 +1,10 @@
 //! The state of a host or a container: its current values, the values of the last minutes, its description and its
 //! events. Does no I/O.
 //!
-//! Invariant: the newest sample is the one with the latest time of measurement, not the one that arrived last. A late
-//! sample therefore fills a gap in a chart, but never changes the current value. Whether a producer still measures is
-//! decided by the time at which its samples arrive, because the clocks of two machines may differ.
+//! Invariant: the newest sample is the one with the latest time of measurement, not the one that arrived
+//! last. A late sample therefore fills a gap in a chart, but never changes the current value. But the
+//! time of arrival decides whether a producer counts as still measuring, because the producer's clock
+//! may differ from the broker's.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +13,15 @@ use aklight_common::metrics::{About, Metric};
 use super::record::{Payload, unescape};
 use super::series::Series;
 
-/// The maximum number of events that are kept of a container.
+/// The maximum number of events that are kept for each container.
 const EVENTS_MAX: usize = 50;
 
-/// The maximum number of samples that an event record holds about the minute before the event. Source: MONITORING.md.
+/// The maximum number of samples in an event record. These samples cover the minute before the event.
+/// Source: MONITORING.md.
 const LAST_SAMPLES_MAX: usize = 60;
 
-/// How long after its newest sample a row turns grey. Most producers measure every second, but after a restart or a
-/// lost connection the next sample takes a few seconds.
+/// The time without a new sample after which a row turns grey. Most producers measure every second, but
+/// after a restart or a lost connection the next sample takes a few seconds.
 const STALE_AFTER_MS: u64 = 10_000;
 
 /// The number of measuring intervals without a sample after which a row turns grey. The row never turns grey before
@@ -174,8 +176,9 @@ impl Usage {
         (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
     }
 
-    /// Returns how long the next sample may take to arrive: `usual_ms`, or `INTERVALS_MISSED` measuring intervals
-    /// if that is longer. For a source that measures every second, the result is `usual_ms`.
+    /// Returns how long the next sample may take to arrive. This is the longer of two times: `usual_ms`, and
+    /// `INTERVALS_MISSED` times the measuring interval. For a source that measures every second, `usual_ms`
+    /// is longer.
     pub fn patience_ms(&self, usual_ms: u64) -> u64 {
         usual_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }
@@ -187,8 +190,8 @@ impl Usage {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
-        // The metric that is measured most often determines when the next sample is due, as long as new samples of this
-        // metric arrive.
+        // The metric with the shortest interval determines when the next sample is due. If samples of that
+        // metric stop arriving, another metric takes its place.
         let ts = payload.ts();
         let is_old = ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.pace_ts;
         let is_needless = interval_ms >= self.interval_ms
@@ -204,7 +207,7 @@ fn flow(payload: &Payload, into: &str, out: &str) -> Flow {
     Flow { into: payload.amount(into), out: payload.amount(out) }
 }
 
-/// The maximum number of file systems of a host. A producer does not measure more.
+/// The maximum number of file systems that are kept for a host. Producers have the same limit.
 const DISKS_MAX: usize = 64;
 
 /// The time without samples after which a file system is dropped from the host's list.
@@ -215,7 +218,7 @@ const DISK_GONE_AFTER_MS: u64 = 120_000;
 pub struct Host {
     /// The resources that the host uses.
     pub usage: Usage,
-    /// The used percentage of each file system and when it was measured, by mount point.
+    /// Maps the mount point of each file system to the time of its last measurement and its used percentage.
     disks: BTreeMap<String, (u64, f64)>,
     /// The resources that the producer itself uses: percent of one CPU, and bytes of memory.
     pub cost: Newest<(f64, f64)>,
@@ -238,7 +241,7 @@ impl Host {
         if let Some(percent) = payload.number("fs_used_percent")
             && !mount.is_empty()
         {
-            // A file system that is no longer mounted has no new samples.
+            // Drops file systems without recent samples, because they are no longer mounted.
             self.disks.retain(|_, (measured, _)| *measured + DISK_GONE_AFTER_MS > ts);
             if self.disks.len() < DISKS_MAX || self.disks.contains_key(&mount) {
                 self.disks.insert(mount, (ts, percent));
@@ -302,7 +305,7 @@ pub struct Info {
     pub network: String,
     /// What the measurements are read from: `cgroup v1`, `cgroup v2` or `engine`.
     pub source: String,
-    /// The service of a compose project to which the container belongs.
+    /// The name of the container's service in its Compose project.
     pub service: String,
 }
 

@@ -157,8 +157,8 @@ impl Detail {
         minutes.take(payload.ts(), payload.amount("value"), payload.amount("count"));
     }
 
-    /// Returns the position of the selected event. If the user has selected no event, returns the position of the
-    /// newest event that has samples of the minute before it.
+    /// Returns the position of the selected event. If the user has selected no event, the default is the
+    /// newest event whose record includes samples of the preceding minute.
     pub fn chosen_event(&self, events: &[Event]) -> usize {
         let telling = || events.iter().rev().position(|event| !event.last_cpu.is_empty());
         let chosen = self.event.or_else(telling).unwrap_or(0);

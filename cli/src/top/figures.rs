@@ -45,10 +45,11 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Returns a text that says how wrong a machine's clock is, or an empty text if it is right.
+/// Returns a text that says how slow or fast a machine's clock is. The text is empty if the clock is
+/// correct.
 pub fn clock(behind_ms: i64) -> String {
-    // Each sample takes a different time to arrive. Rounding to whole minutes keeps the text from changing all the
-    // time.
+    // The measured clock error varies, because each sample takes a different time to arrive. Rounding to
+    // whole minutes keeps the text from changing all the time.
     let off = match behind_ms.unsigned_abs() {
         ms @ ..60_000 => ms,
         ms => (ms / 1000 + 30) / 60 * 60_000,

@@ -113,7 +113,8 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
     }
     screen::hold_back_stops()?;
     let end = block_on(async {
-        // This connection fails at once if the address is wrong. The subscription would only try to reconnect for ever.
+        // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
+        // would keep trying to connect instead of reporting the error.
         let mut client = args.http.brokers.connect().await?;
         set_clock(&mut client, &mut app).await;
         client.quit().await?;
@@ -133,8 +134,8 @@ fn whoever() -> String {
     }
 }
 
-/// Sets the app's clock to the broker's time. A broker of an earlier version does not report its time. The app then
-/// uses this machine's clock.
+/// Sets the app's clock to the broker's time. If the broker is too old a version to report its time, the
+/// app keeps using this machine's clock.
 pub async fn set_clock(client: &mut Client, app: &mut App) {
     if let Ok(now_ms) = client.time_ms().await {
         app.compare(now_ms);

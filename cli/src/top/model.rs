@@ -1,12 +1,14 @@
-//! The state of all hosts, containers and alerts, built from records. Does no I/O. The caller passes in the time, which
-//! is the broker's.
+//! The state of all hosts, containers and alerts, built from records. Does no I/O. The caller passes in
+//! the current time by the broker's clock.
 //!
-//! The clocks of machines may be wrong. A live record was measured just now, unless its producer marks it as late. Its
-//! time therefore shows how wrong the machine's clock is, and all times of that machine are corrected accordingly.
+//! The clocks of machines may be wrong. A live record was measured just now, unless its producer marks
+//! it as late. The difference between its timestamp and the current time is therefore the error of the
+//! machine's clock. All timestamps from that machine are corrected by this difference.
 //!
-//! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above the limit, those
-//! that were removed or have been silent for longest are dropped. There may be many more ended containers than running
-//! ones, so a running container is never dropped in favour of an ended one.
+//! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above
+//! the limit, the model drops the entries that were removed or have been silent for the longest time.
+//! Among the containers that are shown, ended ones are dropped before running ones, because they may be
+//! far more numerous.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,20 +20,22 @@ use super::container::{Container, Host};
 use super::record::{Key, Payload, Subject};
 use crate::watchers::{SILENT_MS, Watcher};
 
-/// The number of hosts that are kept when the model drops hosts to limit its memory. Hosts are dropped when there are
-/// twice as many. The number is enough for a cluster that one person looks after.
+/// The limit on the number of hosts, which bounds the model's memory. When the model holds twice this
+/// number, it drops hosts until this number remains. The limit is enough for a cluster that one person
+/// looks after.
 const HOSTS_MAX: usize = 256;
 
-/// The number of containers that are kept when the model drops containers to limit its memory. Containers are dropped
-/// when there are twice as many. Running and recently seen containers are kept first. A container with five minutes of
-/// samples takes about 30 KiB.
+/// The limit on the number of containers, which bounds the model's memory. When the model holds twice
+/// this number, it drops containers until this number remains. It prefers to keep running and recently
+/// seen containers. A container with five minutes of samples takes about 30 KiB.
 const CONTAINERS_MAX: usize = 2000;
 
 /// The maximum number of alerts.
 const ALERTS_MAX: usize = 1000;
 
-/// The difference up to which the time of a sample and the broker's time count as equal. It covers small errors of the
-/// clocks and the time that a sample takes to arrive.
+/// The largest difference between a sample's timestamp and the broker's time that is not treated as a
+/// clock error. It allows for small inaccuracies of the clocks, and for the time that a sample takes to
+/// arrive.
 const CLOCK_TOLERANCE_MS: u64 = 10_000;
 
 /// How a record was received.
@@ -52,12 +56,12 @@ pub struct Model {
     pub containers: BTreeMap<Key, Container>,
     /// Alerts, by their topics.
     pub alerts: BTreeMap<String, Alert>,
-    /// The consumers, by name, and when each last wrote a record.
+    /// Maps the name of each consumer to the time of its last record and to its state.
     consumers: BTreeMap<String, (u64, Watcher)>,
     /// The number of visible containers and hosts that had to be dropped because there were too many.
     pub left_out: usize,
-    /// How many milliseconds the clock of each producer's machine is slow. A negative number means that the clock is
-    /// fast. Errors within the tolerance are not stored.
+    /// For each producer, the number of milliseconds by which its machine's clock is behind the broker's. A
+    /// negative number means that the clock is ahead. Differences up to `CLOCK_TOLERANCE_MS` are not stored.
     clocks: BTreeMap<String, i64>,
     /// The hosts that a user chose to forget. A host is removed from this set when it sends samples again.
     forgotten: BTreeSet<String>,
@@ -66,8 +70,9 @@ pub struct Model {
 impl Model {
     /// Adds the newest record of each topic. Records of removed containers are skipped, however many there are.
     ///
-    /// The descriptions of containers are added after all samples. Otherwise a container would have no samples for a
-    /// while and would count as hidden. Hidden containers are the first to be dropped when there are too many.
+    /// The descriptions of containers are added after all samples. Otherwise a container could be dropped
+    /// before its samples are added: a container without samples counts as hidden, and hidden containers are
+    /// dropped first when there are too many.
     pub fn take_stored(&mut self, messages: &[Message], now_ms: u64) {
         let of_container = |message: &Message| match Subject::of(message.topic.as_str()) {
             Some(Subject::Info(key)) => Some((key, true)),
@@ -154,7 +159,8 @@ impl Model {
         })
     }
 
-    /// Returns how many milliseconds the clock of a producer's machine is slow; 0 if it is right.
+    /// Returns the number of milliseconds by which a producer's clock is behind the broker's; 0 if the clock
+    /// is correct.
     pub fn clock_behind_ms(&self, producer: &str) -> i64 {
         self.clocks.get(producer).copied().unwrap_or_default()
     }
@@ -225,9 +231,9 @@ impl Model {
     }
 }
 
-/// Once there are twice as many entries as `kept`, drops all but the `kept` entries with the highest rank. The rank
-/// consists of whether an entry is shown, whether it runs, and when its newest sample arrived. Returns how many of the
-/// dropped entries were shown.
+/// Shrinks `all` to `kept` entries once it has grown to twice that size. The entries with the highest
+/// rank remain. Entries are ranked first by whether they are shown, then by whether they run, and then
+/// by the arrival time of their newest sample. Returns how many of the dropped entries were shown.
 fn make_room<K: Clone + Ord, V>(
     all: &mut BTreeMap<K, V>,
     kept: usize,

@@ -1,7 +1,8 @@
 //! `aklight top --once`: prints the list once, as plain text or JSON, for scripts and where there is no terminal.
 //!
-//! A machine whose clock is slow seems silent if only its stored records are read. If any container seems silent, the
-//! program therefore listens for live samples for a moment. A container that sends one is not silent.
+//! If a machine's clock is slow, its stored records look old, so its containers seem to have stopped
+//! sending samples (they seem silent). If any container seems silent, the program therefore listens for
+//! live samples for a moment. A container with a live sample is not reported as silent.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use super::set_clock;
 use crate::connect::BrokerListArgs;
 use crate::output::{Format, Output, OutputArgs};
 
-/// How long to listen for live samples. Producers measure every second.
+/// How long to listen for live samples. This is enough for one sample, because producers measure every
+/// second.
 const LISTEN: Duration = Duration::from_millis(1500);
 
 /// The headings of the table.

@@ -1,7 +1,8 @@
 //! Reads records: which host or container a topic names, and the numbers of the payload.
 //!
-//! MONITORING.md describes the format. A field that does not match it is ignored, because a producer of a later version
-//! may send more fields, and a faulty producer must not end the program. Does no I/O.
+//! MONITORING.md describes the format. Unknown fields are ignored, because a producer of a later version
+//! may send more fields. Malformed fields are ignored too, because a faulty producer must not crash this
+//! program. Does no I/O.
 
 use aklight_common::client::Message;
 use serde_json::Value;
@@ -43,7 +44,7 @@ pub enum Subject<'a> {
     Info(Key),
     /// An event of a container.
     Event(Key),
-    /// Whether a host exists, or a user chose to forget it.
+    /// A record that says whether a host is present or was removed with `aklight forget`.
     Machine(&'a str),
     /// An alert that a rule raised for a topic.
     Alert,
@@ -112,8 +113,8 @@ impl Payload {
         self.ts_ms = ts_ms;
     }
 
-    /// Returns the time in a field other than `ts`, such as `started`, corrected by the same amount as the time of
-    /// measurement. Returns 0 if the field is missing.
+    /// Returns the timestamp in a field other than `ts`, such as `started`. Like `ts`, it is corrected for
+    /// the error of the machine's clock. Returns 0 if the field is missing.
     pub fn moment(&self, field: &str) -> u64 {
         match self.count(field) {
             0 => 0,

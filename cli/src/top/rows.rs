@@ -66,7 +66,8 @@ impl<'a> Row<'a> {
         self.container.is_running()
     }
 
-    /// Returns the mark before the status, which is a full circle if the container is currently measured.
+    /// Returns the symbol that is drawn before the status. It is a filled circle while the container is
+    /// being measured.
     pub fn glyph(&self) -> &'static str {
         if self.is_running() && !self.stale { "● " } else { "○ " }
     }
@@ -178,7 +179,8 @@ impl Sort {
             Column::Restarts => by(|row| row.container.restarts.get().map_or(0.0, |n| *n as f64)),
             Column::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
         };
-        // Rows with equal values keep the same order in both directions.
+        // Ties are broken by name, and this order is the same whether the list is sorted ascending or
+        // descending.
         let alike = || (&a.name, a.key).cmp(&(&b.name, b.key));
         match (self.reversed, self.column) {
             (false, _) => order.then_with(alike),

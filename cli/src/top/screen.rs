@@ -51,13 +51,14 @@ impl Screen {
 
     /// Takes over the terminal as if for the first time, because another program may have written to it.
     pub fn take_again(&mut self) -> io::Result<()> {
-        // The shell may have changed the terminal's modes. Raw mode is turned off first, because crossterm does nothing
-        // if raw mode is already recorded as on.
+        // Raw mode must be set again, because the shell may have changed the terminal's modes. It is turned off
+        // first, because `enable_raw_mode` does nothing while crossterm believes that raw mode is on.
         disable_raw_mode()?;
         enable_raw_mode()?;
         execute!(stdout(), EnterAlternateScreen, Clear(ClearType::All))?;
-        // `Terminal::clear` would ask the terminal for the cursor's position, and the thread that reads keys would
-        // receive the reply. A new `Terminal` assumes that the screen is empty.
+        // A new `Terminal` is created, because it assumes an empty screen and so redraws everything.
+        // `Terminal::clear` cannot be used: it asks the terminal for the cursor's position, and the thread that
+        // reads keys would consume the reply.
         let terminal = Terminal::new(CrosstermBackend::new(stdout()))?;
         self.terminal = Some(terminal);
         Ok(())
@@ -66,14 +67,15 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // The panic hook has already restored the terminal, and the panic's message is on the screen.
+        // After a panic, only the cursor must be shown again. The panic hook has already restored the terminal,
+        // and the panic's message is on the screen.
         if thread::panicking() {
             show_cursor();
         } else {
             give_back();
         }
-        // Dropping the terminal prints an error if the cursor cannot be shown. If standard error is closed, that would
-        // panic.
+        // The `Terminal` is leaked on purpose. Its destructor prints an error if the cursor cannot be shown, and
+        // printing panics if standard error is closed.
         std::mem::forget(self.terminal.take());
     }
 }
@@ -88,14 +90,15 @@ fn show_cursor() {
     let _ = execute!(stdout(), Show);
 }
 
-/// The signal SIGTSTP, which asks the process to stop. It is blocked, and a separate thread reads it.
+/// Receives SIGTSTP, the signal that asks the process to suspend itself. The signal is blocked, and a
+/// separate thread reads it.
 pub struct Stops {
     signals: SigSet,
     asked: Arc<Notify>,
 }
 
-/// Blocks SIGTSTP in this thread and in those that it starts later. It must be called before any other thread is
-/// started.
+/// Blocks SIGTSTP in the calling thread. Threads that are started later inherit the block, so this
+/// function must be called before any other thread is started.
 pub fn hold_back_stops() -> io::Result<()> {
     SigSet::from(Signal::SIGTSTP).thread_block().map_err(io::Error::from)
 }
@@ -120,8 +123,8 @@ impl Stops {
         self.asked.notified().await;
     }
 
-    /// Stops the whole process group until it is continued. Does nothing if no shell could continue it, because the
-    /// kernel then drops the signal.
+    /// Suspends the whole process group with SIGTSTP, and returns when the group is resumed. If there is no
+    /// shell that could resume the group, the kernel discards the signal, and the call does nothing.
     fn stop(&self) -> io::Result<()> {
         self.signals.thread_unblock()?;
         let stopped = kill(Pid::from_raw(0), Signal::SIGTSTP);

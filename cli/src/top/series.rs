@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 
-/// The maximum number of samples in a series, which is five minutes with one sample a second.
+/// The maximum number of samples in a series. At one sample a second, this covers five minutes.
 pub const SAMPLES_MAX: usize = 300;
 
-/// The maximum number of samples in a series of means per minute (rollups), which is one day.
+/// The maximum number of values in a series of means per minute (rollups). This covers one day.
 pub const ROLLUPS_MAX: usize = 1440;
 
 /// The samples of one measured quantity, the oldest first.
@@ -46,8 +46,9 @@ impl Series {
         self.samples.iter().copied()
     }
 
-    /// Returns the highest value in each of `count` spans of `span_ms`. The last span contains `until_ms`. Spans begin
-    /// at multiples of their length, so that a curve does not flicker when `until_ms` advances.
+    /// Returns the highest value in each of `count` consecutive time spans of length `span_ms`. The last
+    /// span contains `until_ms`. Each span begins at a multiple of `span_ms`, so that a curve does not
+    /// flicker when `until_ms` advances.
     pub fn peaks(&self, until_ms: u64, span_ms: u64, count: usize) -> Vec<Option<f64>> {
         let mut peaks = vec![None; count];
         let last = until_ms / span_ms;

@@ -34,7 +34,8 @@ const PATTERNS: [&str; 6] = [
     "rollup/1m/metrics/docker/#",
 ];
 
-/// The minimum time between two frames. People cannot see more frames, and a slow connection cannot carry more.
+/// The minimum time between two frames. A higher frame rate would not be visible to people, and would
+/// overload a slow connection to the terminal.
 const FRAME_MS: u64 = 100;
 
 /// The interval between screen updates when no event arrives. Updates are needed even then, because the shown durations
@@ -45,7 +46,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// again.
 const ASKS_MAX: usize = 8;
 
-/// The maximum number of keys that wait to be handled, which is more than anybody types ahead.
+/// The maximum number of key presses that wait to be handled. Nobody types that far ahead of the
+/// program.
 const KEYS_MAX: usize = 64;
 
 /// Shows the containers until the user ends the program. Returns the exit code.
@@ -197,8 +199,8 @@ impl Signals {
     }
 }
 
-/// Starts a thread that reads the terminal's keys and changes of size, because reading them blocks. The thread ends
-/// with the process.
+/// Starts a thread that reads key presses and resize events from the terminal. A separate thread is
+/// needed because reading blocks. The thread ends with the process.
 fn keys() -> io::Result<mpsc::Receiver<Event>> {
     let (sender, keys) = mpsc::channel(KEYS_MAX);
     thread::Builder::new().name("keys".to_owned()).spawn(move || {

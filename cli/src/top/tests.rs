@@ -192,8 +192,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
         [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
     {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
-        // A stored record shows when it was measured, but not when it arrived. So it does not show
-        // whether the machine's clock is wrong.
+        // A stored record has a time of measurement, but no time of arrival. So the app cannot tell from this
+        // record whether the machine's clock is wrong.
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {
@@ -203,7 +203,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"), "{shown}");
     assert!(!shown.contains("silent"), "{shown}");
-    // A sample that is sent late does not show whether its producer's clock is wrong.
+    // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
+    // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
     app.hear(SubscriptionEvent::Message(message("metrics/docker/web/cpu", &late)));
     assert_eq!(app.model.clock_behind_ms("web"), 0);
@@ -448,8 +449,8 @@ fn what_is_silent_is_grey_and_in_time_gone() {
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("○ silent 21s"), "{shown}");
     let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
-    // The clock of the container's machine may be hours behind. A sample that arrives now is
-    // current.
+    // This sample's timestamp is two hours old, because the clock of its machine is behind. The app must
+    // still treat the sample as current, because it arrives now.
     app.hear(SubscriptionEvent::Message(message("metrics/docker/web/db/state", &sample)));
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("● running"), "{shown}");

@@ -11,7 +11,8 @@ use anstyle::{AnsiColor, Color, Style};
 /// The maximum length of a line. A longer one is split, so that memory stays bounded whatever a process writes.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The colours of the names, used in turn. They can be read on black and on white.
+/// The colours for the names of processes, used in turn. All of them are readable on black and on white
+/// backgrounds.
 const COLOURS: [AnsiColor; 6] = [
     AnsiColor::Cyan,
     AnsiColor::Yellow,
@@ -43,8 +44,8 @@ impl Console {
         let style = Style::new().fg_color(Some(colour));
         let head = format!("{style}{name:<width$} | {style:#}", width = self.width);
         let whole = [head.as_bytes(), line, b"\n"].concat();
-        // Writing fails if the terminal is gone, the pipe has no reader, or the disk is full. Nobody would see further
-        // lines.
+        // A failed write marks the output as closed, because nobody would see further lines. Writing fails if
+        // the terminal was closed, the pipe has no reader, or the disk is full.
         self.closed = self.stream.write_all(&whole).and_then(|()| self.stream.flush()).is_err();
     }
 
@@ -61,7 +62,7 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Adds bytes, and passes each line that is complete now to `whole`.
+    /// Adds bytes, and calls `whole` for each line that these bytes complete.
     pub fn push(&mut self, bytes: &[u8], mut whole: impl FnMut(&[u8])) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(piece);

@@ -18,7 +18,7 @@ use aklight_broker::config::HTTP_ABOVE;
 use aklight_store::data_dir::IDENTITY;
 use anyhow::{Context, bail};
 
-/// The difference between a broker's port for other brokers and its port for clients.
+/// The number that is added to a broker's client port to get the port on which it serves other brokers.
 const PEER_ABOVE: u16 = 90;
 
 /// The number of brokers in a new cluster. Three is the smallest number with which a cluster tolerates the loss of a
@@ -36,7 +36,7 @@ pub const PORT_MAX: u16 = u16::MAX - PEER_ABOVE - (BROKERS_MAX as u16 - 1);
 pub struct Layout {
     /// The brokers with their addresses and folders.
     pub brokers: Vec<Broker>,
-    /// An explanation of the number of brokers, if the user may not expect this number.
+    /// A message that explains the number of brokers. It is set only if the number may surprise the user.
     pub remark: Option<String>,
 }
 
@@ -82,9 +82,9 @@ impl Layout {
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
         let count = match highest {
-            // A cluster has an odd number of brokers. So if the highest broker number among the folders is even, the
-            // folder of the last broker is missing. That broker is started anyway, and it then tells the user what to
-            // do.
+            // A cluster has an odd number of brokers. So if the highest existing folder has an even number, the
+            // folder of the last broker is missing. That broker is started anyway, and its error message tells the
+            // user what to do.
             Some(highest) => {
                 let held = highest + usize::from(highest % 2 == 0);
                 refuse_other(&data, held, wanted)?;

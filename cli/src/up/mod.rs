@@ -6,10 +6,10 @@
 //! names, and a process that dies is restarted. Ctrl-C ends the processes in an order in which no data is lost: the
 //! consumer, the producers, the brokers.
 //!
-//! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints the output of
-//! all of them, and [`supervisor`] is the loop that keeps them running. `up` has no features of docker-compose such as
-//! limits and networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started
-//! by hand.
+//! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints
+//! the output of all of them, and [`supervisor`] is the loop that keeps them running. Unlike
+//! docker-compose, `up` does not support features such as resource limits and networks. It cannot add
+//! brokers to a cluster either. `aklight cluster add` adds a broker that was started by hand.
 
 mod console;
 mod layout;
@@ -106,8 +106,8 @@ fn services(args: &UpArgs, log: &LogArgs, layout: &Layout, rules: &Path) -> Vec<
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
         command.push(format!("--spool-dir={}", in_dir(&format!("spool/{id}"))));
-        // Both producers run beside the same container engine, but each container must be shown only once. Only the
-        // first producer therefore measures containers.
+        // Only the first producer measures containers. Both producers use the same container engine, so each
+        // container would otherwise be shown twice.
         command.extend((id != "producer1").then(|| "--docker=off".to_owned()));
         command.extend(brokers.clone());
         services.push(Service::new(id, STAGE_PRODUCERS, command));

@@ -83,7 +83,8 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     Supervisor::new(services, layout, &args.dir, SystemClock::new())?.run()
 }
 
-/// Returns the address at which processes on this machine reach a listener.
+/// Returns the address that local processes must connect to in order to reach a server that listens on
+/// `listen`.
 fn near(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

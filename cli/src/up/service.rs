@@ -22,7 +22,8 @@ use crate::child;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 
-/// How long a process must run before its count of failures, and with it the restart delay, is reset.
+/// How long a process must run to count as healthy again. Its count of failures and its restart delay
+/// are then reset.
 const WELL_MS: u64 = 30_000;
 
 /// The number of bytes that are read from a pipe at once.
@@ -83,7 +84,7 @@ impl Service {
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
         self.due_ms = None;
         let mut child = child::command(&self.args, Signal::SIGTERM)
-            // The user's shell may have set these variables for another cluster.
+            // These variables are removed, because the user may have set them for another cluster.
             .env_remove("AKLIGHT_PEERS")
             .env_remove("AKLIGHT_LISTEN_PEER")
             .stdout(Stdio::piped())

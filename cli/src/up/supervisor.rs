@@ -8,9 +8,9 @@
 //! Stopping: the consumer, then the producers, then the brokers ──► end
 //! ```
 //!
-//! A broker answers once its cluster is ready. A broker that dies before that is restarted, as long as the brokers that
-//! have never died are a majority. Otherwise `up` stops with a failure, because the brokers would probably die again,
-//! and waiting would not help.
+//! A broker answers once its cluster is ready. If a broker dies earlier, `up` restarts it, provided that
+//! a majority of the brokers has never died. Otherwise `up` stops with a failure, because the brokers
+//! would probably die again, and waiting would not help.
 //!
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
@@ -55,7 +55,8 @@ const PROBE_EVERY_MS: u64 = 100;
 /// How long a broker may take to say whether it is ready. On loopback, a reply comes at once or not at all.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How often a message says that `up` is still waiting for the brokers. A broker with a long log takes time to read it.
+/// The interval between messages that tell the user that `up` is still waiting for the brokers. The wait
+/// can be long, because a broker with a large log takes time to read it.
 const STILL_WAITING_MS: u64 = 10_000;
 
 /// The maximum time that the loop sleeps.
@@ -200,7 +201,7 @@ impl Supervisor {
         }
     }
 
-    /// Records that a broker has died. Returns whether the brokers that have not died yet are a majority.
+    /// Records that broker `n` has died. Returns whether a majority of the brokers has never died.
     fn can_start_without(&mut self, n: usize) -> bool {
         self.fallen.insert(n);
         self.layout.brokers.len() - self.fallen.len() >= self.majority()

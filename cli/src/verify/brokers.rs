@@ -1,13 +1,15 @@
 //! Compares the records that running brokers serve, offset by offset.
 //!
-//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read at the same
-//! pace, so that memory stays small. In each partition, the comparison begins at the highest first offset of all
-//! brokers and ends at the lowest end offset. Records that one broker has not received yet, or has already deleted, are
-//! therefore not reported as differences. Records at the same offset must be equal in topic, key and payload. An offset
-//! that one broker serves and another does not is a finding.
+//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read
+//! at the same pace, so that memory stays small. In each partition, the comparison begins at the highest
+//! first offset of all brokers and ends at the lowest end offset. Records that one broker has not
+//! received yet, or has already deleted, are therefore not reported as differences. Records at the same
+//! offset must be equal in topic, key and payload. It is also reported as an error if only some of the
+//! brokers have a record at an offset.
 //!
-//! Not compared: entries that brokers do not serve to readers, such as votes and blank entries (the check of folders
-//! covers them), and topics that begin with `$`, which the pattern for all topics does not match.
+//! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers,
+//! such as votes and blank entries; the check of folders covers them. The second kind is topics that
+//! begin with `$`, because the pattern for all topics does not match them.
 
 use std::collections::VecDeque;
 
@@ -172,9 +174,10 @@ impl<'a> Reader<'a> {
         self.damaged.is_some_and(|(from, resume)| (from..resume).contains(&at))
     }
 
-    /// Drops the records before `from` and reads on until there is a record or `until` is reached. Returns the offset
-    /// at which the comparison continues. This is `from`, or the new first offset of the partition if retention has
-    /// deleted records meanwhile.
+    /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
+    /// one, or the offset `until` is reached. Returns the offset at which the comparison continues. This is
+    /// normally `from`. If retention has deleted records in the meantime, it is the new first offset of the
+    /// partition.
     async fn advance_to(
         &mut self,
         from: Offset,
@@ -221,8 +224,9 @@ impl<'a> Reader<'a> {
         Ok(of(&cluster, self.partition).map_or(Offset(0), |info| info.start))
     }
 
-    /// Continues after a range that the broker reports as damaged. The protocol guarantees that the error text contains
-    /// the first offset after the damaged range, and our brokers put this offset at the end of the text.
+    /// Skips a range of offsets that the broker reports as damaged. The protocol guarantees that the error
+    /// text contains the first offset after the range. AKLight's brokers put this offset at the end of the
+    /// text.
     fn skip_damage(&mut self, text: &str, until: Offset, findings: &mut Findings) {
         findings.add(format!("{}: partition {}: {text}", self.name(), self.partition));
         let last = text.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();

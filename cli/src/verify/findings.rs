@@ -1,4 +1,5 @@
-//! The problems that were found, in the order in which they were found and in bounded memory.
+//! Collects the problems that `aklight verify` finds, in order. The list has a maximum length, so that
+//! memory stays bounded.
 
 use serde_json::{Value, json};
 

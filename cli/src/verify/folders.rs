@@ -1,13 +1,13 @@
 //! Checks data directories: every batch of every log, and the replicas against each other.
 //!
-//! Each folder `….log` of a directory is read completely ([`aklight_log::verify`]). This checks checksums, order,
-//! terms, gaps and the small files beside the segments. Then the folders with the same name, one from each directory,
-//! are compared entry by entry. Two replicas must hold the same entry at an index if both know it to be committed. They
-//! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
-//! differences are not errors. Entries that a broker does not know to be committed may still be removed when it
-//! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If a
-//! broker has lost entries that it had acknowledged, the first step, which reads each log by itself, has already
-//! reported the loss.
+//! Each folder `….log` of a directory is read completely ([`aklight_log::verify`]). This checks
+//! checksums, order, terms, gaps and the small files beside the segments. Then the folders with the same
+//! name, one from each directory, are compared entry by entry. Two replicas must hold the same entry at
+//! an index if both know it to be committed. They must also hold the same entry if both entries have the
+//! same term, because a term has only one leader. Other differences are not errors. A broker may still
+//! remove an entry when it connects to the other brokers, unless it knows that the entry is committed.
+//! Entries that are missing at the end of a log may not have been received yet. The loss of acknowledged
+//! entries is still detected, but earlier, when each log is read by itself.
 //!
 //! Nothing is written or locked, so the brokers may run during the check.
 
@@ -130,7 +130,7 @@ struct Held<'a> {
     is_committed: bool,
 }
 
-/// Returns two replicas that must hold the same entry at an index but do not.
+/// Returns two replicas whose entries at one index differ although they are required to be equal.
 fn conflict<'h>(here: &'h [Held<'h>]) -> Option<(&'h Held<'h>, &'h Held<'h>)> {
     here.iter().enumerate().find_map(|(n, one)| {
         let other = here[n + 1..].iter().find(|other| {

@@ -12,11 +12,12 @@ use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The longest time that a test waits. It is long, because a busy machine shares its cores. Only
-/// tests that fail reach it.
+/// The longest time that a test waits for an event. The limit is generous, because processes run slowly
+/// on a busy machine. Only a failing test waits for the whole time.
 pub const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Returns the command without the `AKLIGHT_…` variables that the tests' environment may contain.
+/// Returns a command that runs `aklight` with `args`. Any `AKLIGHT_…` variables are removed from its
+/// environment.
 pub fn aklight(args: &[&str]) -> Command {
     let mut command = Command::new(cargo_bin("aklight"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AKLIGHT_")) {
@@ -26,8 +27,8 @@ pub fn aklight(args: &[&str]) -> Command {
     command
 }
 
-/// Reserves consecutive ports, one for each broker, and returns the first. The ports for HTTP (70
-/// above) and for other brokers (90 above) are reserved too.
+/// Reserves consecutive client ports, one for each broker, and returns the first. Also reserves each
+/// broker's HTTP port (client port + 70) and its port for other brokers (client port + 90).
 pub fn free_ports(brokers: u16) -> u16 {
     let above: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
     ports::reserve_with(&above).expect("free ports")
@@ -141,7 +142,8 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Returns the children of a process: the pid, and the command line with blanks between the words.
+/// Returns the pid and the command line of each child of a process. The words of a command line are
+/// separated by spaces.
 pub fn children(pid: u32) -> Vec<(u32, String)> {
     let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     list.split_whitespace()

@@ -1,5 +1,5 @@
-//! A terminal for tests. It runs a program on a real pty, which `script` of util-linux provides,
-//! types keys, and keeps the content of the screen.
+//! A terminal for tests. It runs a program on a real pty, sends it key presses, and records the content
+//! of the screen. The program `script` of util-linux provides the pty.
 //!
 //! The screen supports what the tested programs write: text, cursor movements, clearing, and the
 //! alternate screen. Colours are ignored.
@@ -199,8 +199,8 @@ fn descendant(pid: u32, name: &str) -> Option<u32> {
     })
 }
 
-/// Waits like `wait_until`. If the condition never holds, the failure also shows the result of
-/// `instead`.
+/// Waits like `wait_until`. If the condition never holds, the failure message also includes the text
+/// that the function `instead` returns.
 fn wait_until_or(what: &str, instead: &dyn Fn() -> String, mut holds: impl FnMut() -> bool) {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until(what, &mut holds);

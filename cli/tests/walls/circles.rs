@@ -1,19 +1,19 @@
-//! Finds files of a crate that import names from each other in a circle. Imports are read from
-//! `use` and from paths that begin with `crate`.
+//! Finds circular imports between the files of a crate. Imports are read from `use` and from paths that
+//! begin with `crate`.
 //!
-//! If a module only re-exports a name (`pub use`), the import counts as one from the file that
-//! defines the name. Paths in code without a `use`, such as `super::name()`, are not found. A
-//! module may import from the modules that contain it, even if they import from it too, because
-//! that is how Rust code shares private items with a submodule.
+//! An import of a re-exported name (`pub use`) is treated as an import from the file that defines the
+//! name. Paths in code without a `use`, such as `super::name()`, are not found. A submodule may always
+//! import from its parent modules, even if this forms a circle, because that is how Rust code shares
+//! private items with a submodule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::Source;
 
-/// The files by the path of their module, such as `broker::doors::line`.
+/// The source files, indexed by module path, such as `broker::doors::line`.
 struct Modules<'a> {
     files: BTreeMap<String, &'a Source>,
-    /// Re-exported names, each with its module and the path that it comes from.
+    /// Maps a module and a name that the module re-exports to the original path of that name.
     passed_on: BTreeMap<(String, String), String>,
 }
 
@@ -56,8 +56,8 @@ fn reaches(arrows: &BTreeSet<(String, String)>, from: &str, to: &str) -> bool {
 }
 
 impl Modules<'_> {
-    /// Returns the module that defines the item to which `path` refers in the module `own`. Returns
-    /// `None` if the item is in another crate.
+    /// Resolves `path` as it is written in the module `own`, and returns the module that defines the item.
+    /// Returns `None` if the item is in another crate.
     fn home(&self, own: &str, path: &str, depth: usize) -> Option<String> {
         let mut names = path.split("::").peekable();
         let mut here = own.to_owned();
@@ -81,9 +81,9 @@ impl Modules<'_> {
                 continue;
             }
             let passed_on = self.passed_on.get(&(here.clone(), name.to_owned()));
-            // If a file contains `mod x { … }` and `pub use self::x::x`, this function would call
-            // itself for ever. At most 8 re-exports are followed, because modules are not nested
-            // deeper.
+            // At most 8 re-exports are followed, which is enough because modules are not nested deeper. Without a
+            // limit, this function would recurse forever on a file that contains `mod x { … }` and
+            // `pub use self::x::x`.
             return match passed_on.filter(|_| depth < 8) {
                 Some(path) => self.home(&here, path, depth + 1).or(Some(here)),
                 None => Some(here),

@@ -77,8 +77,8 @@ impl Source {
         found
     }
 
-    /// Returns every path that a `use` imports or that begins with `crate`, and whether the path is
-    /// only re-exported (`pub use`).
+    /// Returns the paths in all `use` declarations, and all other paths that begin with `crate`. Each path
+    /// comes with a flag that says whether it is only re-exported (`pub use`).
     pub fn imports(&self) -> Vec<(String, bool)> {
         let is_path = |c: &char| is_word(*c) || *c == ':';
         let inline =
@@ -91,8 +91,8 @@ impl Source {
             let before = self.code[..at].trim_end();
             (path, before.ends_with("pub") || before.ends_with(')') && before.contains("pub("))
         });
-        // `inline` also contains the paths in `use crate::…`, but only up to a `{`. They are
-        // removed from `inline`, because `used` contains them in full.
+        // The paths in `use crate::…` appear in both lists: in full in `used`, and cut off at the first `{` in
+        // `inline`. They are therefore removed from `inline`.
         let used: Vec<_> = used.collect();
         let is_piece = |path: &str| used.iter().any(|(used, _)| used.starts_with(path));
         let inline: Vec<_> = inline.filter(|(path, _)| !is_piece(path)).collect();
@@ -121,8 +121,8 @@ fn is_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Returns the positions of `name` in `code` as a whole word or path: `std::fs`, not
-/// `my_std::fsync`.
+/// Returns the positions at which `name` occurs in `code` as a whole word or path. For example,
+/// `std::fs` is not found inside `my_std::fsync`.
 fn places<'a>(code: &'a str, name: &'a str) -> impl Iterator<Item = usize> + 'a {
     code.match_indices(name).map(|(at, _)| at).filter(move |at| {
         let before = code[..*at].chars().next_back();
@@ -170,7 +170,8 @@ fn split_at_top(list: &str) -> Vec<&str> {
     parts.into_iter().filter(|part| !part.trim().is_empty()).collect()
 }
 
-/// Replaces comments and quoted texts by blanks. Newlines and all positions remain.
+/// Replaces comments and quoted texts by blanks. Newlines are kept, and the remaining code keeps its
+/// byte positions.
 fn blank_what_is_no_code(raw: &str) -> String {
     let bytes = raw.as_bytes();
     let mut code = bytes.to_vec();
@@ -230,8 +231,8 @@ fn block_comment(rest: &[u8]) -> usize {
     rest.len()
 }
 
-/// Returns the length of `#"…"#` with any number of hashes, or `None` for an identifier such as
-/// `r#name`.
+/// Returns the length of the part of a raw string after the `r`: `#"…"#` with any number of hashes.
+/// Returns `None` for a raw identifier such as `r#name`.
 fn raw_text(rest: &[u8]) -> Option<usize> {
     let hashes = rest.iter().take_while(|byte| **byte == b'#').count();
     if rest.get(hashes) != Some(&b'"') {
@@ -258,7 +259,8 @@ fn quoted(rest: &[u8]) -> usize {
 /// Returns the length of a character in quotes, or 0 if the quote begins a lifetime.
 fn character(rest: &[u8]) -> usize {
     if rest.get(1) == Some(&b'\\') {
-        // The search begins at the fourth byte, because the third may be an escaped quote.
+        // The search for the closing quote begins at the fourth byte, because the third byte may be an escaped
+        // quote, as in `'\''`.
         return rest.get(3..).and_then(|rest| find(rest, b"'")).map_or(0, |len| len + 4);
     }
     let text = std::str::from_utf8(&rest[1..rest.len().min(6)]);

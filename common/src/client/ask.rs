@@ -27,7 +27,7 @@ use crate::topic::check_topic;
 use crate::wire::{Command, ErrorCode, Line, LineCutter, Reply, WireError, With};
 use crate::{Offset, PartitionId, Pattern, Topic};
 
-/// The number of bytes for which the buffer has room before each read from the socket.
+/// The buffer space that is reserved for each read from the socket, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// One connection to one broker.
@@ -68,7 +68,7 @@ impl Client {
             let asked =
                 client.question(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await;
             match asked {
-                // An older broker does not know the command.
+                // The refusal is ignored, because it only means that the broker is too old to know the command.
                 Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => {}
                 asked => asked.map_err(|error| error.to_string())?,
             }
@@ -111,8 +111,8 @@ impl Client {
         self.produce_with(&ExtrasBuf::default(), records).await
     }
 
-    /// Like [`Self::produce_all`], but gives every record the optional parts in `extras`: headers, or a key or payload
-    /// that is null.
+    /// Like [`Self::produce_all`], but applies `extras` to every record. `extras` can add headers, and can
+    /// mark the key or the payload as null.
     ///
     /// # Errors
     /// As [`Self::produce_all`].
@@ -193,7 +193,7 @@ impl Client {
                 messages.extend(fetched.messages);
                 match fetched.next.first() {
                     Some((_, next)) if *next > offset => offset = *next,
-                    // A reply without progress means that this broker has no more records.
+                    // The reply did not advance the offset, so this broker has no more records.
                     _ => break,
                 }
             }
@@ -284,7 +284,8 @@ impl Client {
         Ok(told)
     }
 
-    /// Deletes the offsets that the broker stores for a persistent consumer that will not be used again.
+    /// Deletes a persistent consumer's offsets on the broker. Call it for a consumer that will not be used
+    /// again.
     ///
     /// # Errors
     /// Returns an error if the broker refuses the request or no reply arrives.
@@ -322,8 +323,9 @@ impl Client {
         outcome
     }
 
-    /// Sends a command whose reply has several lines and an END. `line` is called for each line before the END, and
-    /// returns false if the reply to this command cannot contain such a line.
+    /// Sends a command whose reply consists of several lines and ends with END. The function `line` is
+    /// called for each line before END. It returns false if the line is not valid in a reply to this
+    /// command.
     async fn listing(
         &mut self,
         command: &Command<'_>,
@@ -356,8 +358,9 @@ impl Client {
         outcome
     }
 
-    /// Sends the encoded commands and passes the replies to `take` until `take` returns false. The function reads while
-    /// it writes. Otherwise, with enough commands in progress, both sides would wait for the other to read.
+    /// Sends the encoded commands and passes the replies to `take` until `take` returns false. Replies are
+    /// read while commands are still being written. Otherwise the socket buffers could fill up, and client
+    /// and broker would each wait for the other to read.
     async fn exchange(
         &mut self,
         take: &mut (dyn FnMut(Reply<'_>) -> bool + Send),

@@ -1,8 +1,9 @@
 //! The waits between attempts to connect: exponential backoff with full jitter.
 //!
-//! The upper limit of a wait doubles with every failure in a row. The wait itself is a random time between zero and the
-//! limit, so that a thousand clients of a broker that restarts do not all return at once. (Full jitter spreads best for
-//! its cost: "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.)
+//! The upper limit of a wait doubles with every failure in a row. The wait itself is a random time
+//! between zero and the limit, so that a thousand clients do not all reconnect at once after a broker
+//! restarts. This method is called full jitter. For its cost, it spreads the attempts better than the
+//! alternatives ("Exponential Backoff And Jitter", AWS Architecture Blog, 2015).
 
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ pub struct Backoff {
 }
 
 impl Default for Backoff {
-    /// Returns limits of 100 ms for the first wait and 5 s for every wait. People do not notice 100 ms. The maximum
-    /// bounds how late a client notices that a broker is back.
+    /// Returns the default limits. The first wait is at most 100 ms, which is too short for people to
+    /// notice. No wait is longer than 5 s, so that a client soon notices that a broker is back.
     fn default() -> Self {
         Self { first: Duration::from_millis(100), max: Duration::from_secs(5) }
     }

@@ -1,9 +1,9 @@
 //! Sends records to a broker from a program that has one poll loop, no threads and no async runtime.
 //!
-//! The caller owns the loop. It polls [`ProducerLink::fd`] for reading (and for writing when
-//! [`ProducerLink::wants_write`] says so) until [`ProducerLink::next_wake_ms`] at the latest. Then it calls
-//! [`ProducerLink::drive`], which connects, reads, writes and checks timeouts as far as that is possible without
-//! waiting for the network, and returns what happened.
+//! The caller owns the loop. It polls [`ProducerLink::fd`] for reading, and also for writing if
+//! [`ProducerLink::wants_write`] returns true. The poll must end by the time
+//! [`ProducerLink::next_wake_ms`]. The caller then calls [`ProducerLink::drive`]. That method connects,
+//! reads, writes and checks timeouts without waiting for the network, and returns what happened.
 //!
 //! ```text
 //!  Idle ──time of the next attempt──► Connecting ──connected──► Connected
@@ -14,9 +14,10 @@
 //! A connected link first registers the producer, and then sends records. After an error or a timeout, `dialer` chooses
 //! the next broker and the time of the next attempt.
 //!
-//! Only one step may block: resolving a broker's name (`getaddrinfo`). It usually takes hardly any time, at worst as
-//! long as the resolver's own timeouts. A name is resolved once, and again when its address has failed for long
-//! (`names`). A caller that must never block gives addresses instead of names.
+//! Only one step may block: resolving a broker's name (`getaddrinfo`). This is usually fast, but in the
+//! worst case it lasts until the resolver times out. A name is resolved once, and again only after its
+//! address has failed for half a minute (see `names`). A caller that must never block gives addresses
+//! instead of names.
 //!
 //! The caller must ensure that one producer id never uses a sequence for two different records, even after a restart.
 //! So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequences, and sends them
@@ -44,8 +45,9 @@ use crate::{Offset, PartitionId};
 
 pub use super::pipeline::WindowFull;
 
-/// The maximum number of bytes that one call of `drive` reads, give or take one chunk. A broker that sends without end
-/// must not keep the caller's loop from its other descriptors. `poll` reports the remaining data again.
+/// The maximum number of bytes that one call of `drive` reads, give or take one chunk. Without this
+/// limit, a broker that never stops sending would keep the caller's loop from serving its other
+/// descriptors. Any remaining data is reported by the next `poll`.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The size of the buffer for one read, in bytes.
@@ -123,8 +125,9 @@ impl std::fmt::Debug for ProducerLink {
 }
 
 impl ProducerLink {
-    /// Returns a link that connects at the first call of `drive`. `next_sequence` is 1 for a new producer. For a
-    /// restarted one it is the last value that the method `next_sequence` returned.
+    /// Returns a link that connects at the first call of `drive`. For a new producer, pass 1 as
+    /// `next_sequence`. For a restarted producer, pass the value that the method `next_sequence` last
+    /// returned before the restart.
     #[must_use]
     pub fn new(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
         Self {
@@ -138,8 +141,9 @@ impl ProducerLink {
         }
     }
 
-    /// Adds a record under the next sequence number. The next call of `drive` sends it. A record with an invalid topic,
-    /// or one that is too long for a line, is answered by a [`LinkEvent::Refused`], as if a broker had refused it.
+    /// Adds a record under the next sequence number. The next call of `drive` sends it. If the topic is
+    /// invalid or the record is too long for a line, the link reports [`LinkEvent::Refused`], as if a broker
+    /// had refused the record.
     ///
     /// # Errors
     /// Returns an error if too many records are unanswered. Call `drive` and then try again.
@@ -189,8 +193,8 @@ impl ProducerLink {
         self.pipeline.is_ready()
     }
 
-    /// Returns the descriptor to poll, if there is a socket. It changes with every connection, so call this before each
-    /// poll.
+    /// Returns the descriptor to poll, if there is a socket. Each connection has a new descriptor, so call
+    /// this method before each poll.
     #[must_use]
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.state {
@@ -360,8 +364,8 @@ impl ProducerLink {
         }
     }
 
-    /// Reports a new registration. This happens before the answers to records are collected, so that `Connected` comes
-    /// first.
+    /// Adds the event `Connected` if the broker has just accepted the registration. It is called before the
+    /// answers to records are collected, so that `Connected` precedes them in `events`.
     fn announce(&mut self, events: &mut Vec<LinkEvent>) {
         if self.pipeline.is_ready() && !self.announced {
             self.announced = true;

@@ -8,28 +8,29 @@ use crate::limits::LINE_BYTES_MAX;
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
 pub const PORT_DEFAULT: u16 = 7000;
 
-/// How long an attempt to connect may take. In three seconds a lost SYN is repeated once or twice (after 1 s, then 2
-/// s), and the client still moves on quickly to the next broker.
+/// How long an attempt to connect may take. Three seconds allow TCP to repeat a lost SYN once or twice
+/// (it waits 1 s, then 2 s), but are short enough that the client soon tries the next broker.
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
-/// How long the client waits for the first reply on a connection. This is longer than the five seconds that a broker
-/// waits for a leader before it replies `unavailable`, so that the client receives this reply. It is shorter than the
-/// timeout of other replies, because a broker that accepts connections but does not reply (it is stopped, or waits for
-/// its peers) should cost a client little time.
+/// How long the client waits for the first reply on a connection. A broker without a leader replies
+/// `unavailable` after five seconds, so the timeout must be longer than that. It is shorter than the
+/// timeout of later replies, so that the client loses little time on a broker that accepts connections
+/// but does not reply. Such a broker is stopped, or is waiting for its peers.
 pub const GREETING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
-/// How long the client waits for a reply. This is longer than the six seconds after which a broker replies
-/// `unavailable` at the latest, so that the client receives this reply. It is also how long a connection may be silent
-/// before the client checks whether the broker is alive, so that it soon leaves a broker that is stopped or cut off.
+/// How long the client waits for a reply. A broker that cannot serve a request replies `unavailable`
+/// within six seconds, so the timeout must be longer than that. If a connection is silent for the same
+/// time, the client checks whether the broker is alive. The client therefore soon leaves a broker that
+/// is stopped or cut off.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The configuration with which every type of client in this module is created.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// The brokers, each as `host:port`. Names are resolved again for every connection. Only [`super::blocking`] keeps
-    /// an address until it has failed for half a minute.
+    /// The brokers, each as `host:port`. Names are resolved again for every connection, except by
+    /// [`super::blocking`], which keeps using an address until it has failed for half a minute.
     pub brokers: Vec<String>,
-    /// The id of this client: one topic level of at most 128 bytes.
+    /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
     /// How long to wait between attempts to connect.
     pub backoff: Backoff,
@@ -62,8 +63,9 @@ impl ClientConfig {
         }
     }
 
-    /// Returns the maximum length of a reply in bytes. The longest reply is a record in which every byte is
-    /// escaped, with its topic and numbers. An escaped byte takes up to three bytes (in a header).
+    /// Returns the maximum length of a reply in bytes. The longest reply contains a record in which every
+    /// byte is escaped, plus the record's topic and some numeric fields. An escaped byte takes at most three
+    /// bytes, which is the case in a record's header.
     pub(crate) fn reply_bytes_max(&self) -> usize {
         const HEAD_BYTES_MAX: usize = 512;
         self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)

@@ -1,9 +1,10 @@
 //! Decides to which broker a client connects next, and when.
 //!
-//! This is pure state without sockets. After a failure the client tries the next broker in the list at once. Only when
-//! every broker has failed does it wait ([`Backoff`]), longer with each round. A connection resets the count of
-//! failures only when it has *proved* itself: the broker did more than accept the client, for example it stored or sent
-//! a record. Otherwise a client would reconnect in a busy loop to brokers that accept connections and close them.
+//! This is pure state without sockets. After a failure the client tries the next broker in the list at
+//! once. It waits only after every broker has failed, and the wait grows with each round ([`Backoff`]).
+//! Connecting alone does not reset the count of failures. The count is reset only when the connection
+//! has *proved* itself, which means that the broker did real work, such as storing or sending a record.
+//! Otherwise a client would reconnect in a busy loop to brokers that accept connections and close them.
 //!
 //! [`Telling`] decides what is logged about the connections. The attempts themselves are logged at debug level.
 

@@ -1,4 +1,5 @@
-//! The known addresses of brokers, for a client that has no thread in which to wait for the name resolver.
+//! A cache of the brokers' resolved addresses. It is for a single-threaded client, which is blocked
+//! while it waits for the name resolver.
 //!
 //! When the container of a broker is stopped, the broker's name no longer exists, and the resolver may take five
 //! seconds to report this. The producer has only one thread and could not measure anything during that time. So a known
@@ -8,8 +9,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 
-/// How long a failing address is still used before the broker's name is resolved again. A broker usually
-/// restarts within this time. A broker that has moved to another address is still found soon enough.
+/// How long a failing address is still used before the broker's name is resolved again. The time is long
+/// enough for a typical restart of a broker, and short enough that a broker with a new address is found
+/// soon.
 const TRUSTED_MS: u64 = 30_000;
 
 /// The known addresses of brokers, by the brokers' names.
@@ -23,8 +25,8 @@ struct Known {
 }
 
 impl Names {
-    /// Returns the addresses of a broker. Calls `resolve`, which may block, only if the name is new or its addresses
-    /// have failed for long.
+    /// Returns the addresses of a broker. `resolve` may block, so it is called only if the name is new, or
+    /// if its addresses have been failing for `TRUSTED_MS`.
     pub(crate) fn addresses(
         &mut self,
         broker: &str,

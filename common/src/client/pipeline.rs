@@ -14,16 +14,17 @@
 //! After a temporary error, no record is sent for a while. A record that no broker would accept is refused by `send`
 //! itself.
 //!
-//! Invariants: `unsent` and `in_flight` are disjoint and together are the keys of `records`. The highest sequence in
-//! `records` is less than [`SEQUENCE_WINDOW`] above the lowest. Answers arrive in the order of `in_flight`. A sequence
-//! is removed only together with an event, so every record is answered once.
+//! Invariants: each key of `records` is in either `unsent` or `in_flight`, and these two hold nothing
+//! else. The highest and the lowest sequence in `records` differ by less than [`SEQUENCE_WINDOW`].
+//! Answers arrive in the order of `in_flight`. A sequence is removed only together with an event, so
+//! every record is answered once.
 //!
 //! If the answer for a record is `unavailable` again and again for [`STUCK_MS_MAX`], the connection is closed, because
 //! the broker may be cut off from a leader that the next broker can reach.
 //!
-//! Records are sent in the order of their sequences, also after a reconnection. Only a temporary error (`busy`,
-//! `unavailable`) can change the order in which they are stored: a record that was sent after the refused one may be
-//! stored before it.
+//! Records are sent in the order of their sequences, even after a reconnection. Only a temporary error
+//! (`busy`, `unavailable`) can change the order in which they are stored: a record that was sent after
+//! the refused one may be stored before it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -37,18 +38,19 @@ use crate::wire::command::check_client_id;
 use crate::wire::{Command, ErrorCode, Line, LineCutter, ProducerMode, Reply, WireError};
 use crate::{Offset, PartitionId};
 
-/// The maximum total size of the unanswered records, in bytes. The limit on their number alone ([`SEQUENCE_WINDOW`])
-/// would allow 8 GiB of the longest lines. A single record always fits.
+/// The maximum total size of the unanswered records, in bytes. Their number is limited too
+/// ([`SEQUENCE_WINDOW`]), but that limit alone would allow 8 GiB if all lines had the maximum length. A
+/// single record is always accepted, whatever its size.
 pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 
 /// The size of the output buffer, in bytes, at which no more records are added to it. It is large enough to fill the
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// How long a broker may answer a record with `unavailable` before the client tries another broker, measured from the
-/// first such reply. An election takes a second or two, and during it another broker cannot help. Some brokers reply
-/// `unavailable` only after they have waited five seconds for a leader. The client leaves such a broker after the
-/// second reply, because five seconds are more than this limit.
+/// How long a broker may keep answering a record with `unavailable` before the client tries another
+/// broker. The time is measured from the first such reply. It outlasts an election (a second or two),
+/// during which no other broker could help either. Some brokers wait five seconds for a leader before
+/// each such reply. That exceeds this limit, so the client leaves such a broker after its second reply.
 const STUCK_MS_MAX: u64 = 3_000;
 
 /// The error when no record can be added, because the unanswered records have reached their maximum number or total
@@ -96,7 +98,7 @@ pub(crate) struct Pipeline {
     cutter: LineCutter,
     out: BytesMut,
     answers: Vec<Settled>,
-    /// The time since which the client has been waiting for the next reply, if one is due.
+    /// The time at which the client began to wait for the next reply. `None` if no reply is expected.
     waiting_since_ms: Option<u64>,
     /// The time until which no record is sent, after a temporary error.
     paused_until_ms: Option<u64>,
@@ -160,7 +162,8 @@ impl Pipeline {
         payload: &[u8],
     ) -> Result<(), WindowFull> {
         if self.records.contains_key(&sequence) {
-            // This record was added before and is still unanswered. It gets only one answer.
+            // A record with this sequence number is already waiting for its answer. It is not added again, so the
+            // caller gets only one answer.
             return Ok(());
         }
         if let Err(error) = check(sequence, topic) {
@@ -206,7 +209,7 @@ impl Pipeline {
         self.answers.push(Settled::Refused { sequence, error });
     }
 
-    /// Changes the producer id. No record may be unanswered.
+    /// Changes the producer id. All records must have been answered before this call.
     pub(crate) fn rename(&mut self, id: &str, now_ms: u64) -> Result<(), String> {
         debug_assert!(self.records.is_empty(), "an answer would be for the id before");
         id.clone_into(&mut self.config.id);
@@ -271,7 +274,7 @@ impl Pipeline {
                 let sequence = self.oldest_in_flight()?;
                 let record = self.take(sequence);
                 if record.line.get(record.topic.clone()) != Some(topic.as_bytes()) {
-                    // An answer that belongs to another record must not be accepted.
+                    // The ACK names a different topic, so it belongs to another record. This record stays unanswered.
                     self.put_back(sequence, record);
                     return Err(format!("the broker acknowledged '{topic}' in the wrong order"));
                 }
@@ -336,7 +339,8 @@ impl Pipeline {
     }
 
     fn pause(&mut self, now_ms: u64) {
-        // With a full pipeline, many records are refused in a row. They cause only one pause.
+        // A running pause is not extended. When many records are in flight, the broker refuses many in a row,
+        // and these refusals should cause only one pause.
         if self.paused_until_ms.is_none() {
             let wait_ms = self.config.backoff.wait_ms(self.passing_errors, rand::random());
             self.passing_errors = self.passing_errors.saturating_add(1);
@@ -361,7 +365,8 @@ impl Pipeline {
         }
     }
 
-    /// Returns the output buffer. The caller removes the bytes that it has written from the front.
+    /// Returns the output buffer. After a write to the socket, the caller removes the written bytes from the
+    /// front of the buffer.
     pub(crate) fn out(&mut self) -> &mut BytesMut {
         &mut self.out
     }

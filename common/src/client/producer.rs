@@ -46,15 +46,16 @@ struct Shared {
     state: Mutex<Pending>,
     /// Wakes the background task after a record was added.
     work: Notify,
-    /// Wakes the caller that waits because too many records are unanswered. It is notified when replies have arrived.
+    /// Wakes the caller that is blocked because too many records are unanswered. The background task signals
+    /// this when replies have arrived.
     room: Notify,
 }
 
 /// A producer that several tasks can share in an `Arc`.
 pub struct Producer {
     shared: Arc<Shared>,
-    /// The lock that a caller holds while it adds a record, or waits because too many records are unanswered. Other
-    /// callers wait for the lock in the order in which they came.
+    /// Makes callers add their records one at a time, in the order in which they came. A caller keeps this
+    /// lock even while it waits because too many records are unanswered.
     gate: tokio::sync::Mutex<()>,
     task: JoinHandle<()>,
 }
@@ -136,7 +137,8 @@ impl Producer {
         let sequence = state.pipeline.send(topic, key, payload).ok()?;
         let (sender, answer) = oneshot::channel();
         state.waiting.insert(sequence, sender);
-        // A record that the pipeline itself refuses is answered at once.
+        // The pipeline may have refused the record without sending it. That answer is passed to the receipt at
+        // once.
         state.hand_out();
         drop(state);
         self.shared.work.notify_one();
@@ -158,8 +160,8 @@ impl Producer {
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        // When the task has ended, the senders in `waiting` are dropped, and receipts get an error instead of waiting
-        // forever.
+        // Aborting the task drops the channel senders in `waiting`. Each pending receipt then gets an error
+        // instead of waiting forever.
         self.task.abort();
     }
 }

@@ -1,11 +1,12 @@
 //! Finds the offset of the first record since a given time, for clients of the line protocol.
 //!
-//! Records contain the time at which they were measured. Offsets are in the order of arrival. This is also the order of
-//! measurement, except for late records: those that arrive after records that were measured later. So a binary search
-//! finds the first record that is not older than a given time. Each step is a FETCH of a few records, and a million
-//! records take about twenty steps. A step decides by the majority of the records that it fetched, not by a single one.
-//! So one record that is late, or was measured with a wrong clock, does not mislead the search. Some records after the
-//! returned offset may be older than the given time.
+//! Records contain the time at which they were measured. Offsets are in the order of arrival, which is
+//! normally also the order of measurement. So a binary search finds the first record that was measured
+//! at or after a given time. A record that arrives out of this order is called late. Each step is a
+//! FETCH of a few records, and a million records take about twenty steps. A step decides by the majority
+//! of the records that it fetched, not by a single one. So one record that is late, or was measured with
+//! a wrong clock, does not mislead the search. Some records after the returned offset may be older than
+//! the given time.
 //!
 //! Invariant, if no record is late: every matching record before `low` is older than the given time. Of the matching
 //! records from `high` on, at most the first few are older. Each step makes the range between `low` and `high` smaller.
@@ -17,9 +18,9 @@ use crate::{Offset, Pattern};
 const LOOK_RECORDS: u64 = 31;
 
 impl Client {
-    /// Returns the offset of the first record of a partition that is not older than `from_ms`. If there is none,
-    /// returns an offset after the last matching record. `time_of` returns the time of a record; a record without a
-    /// time counts as not older.
+    /// Searches a partition for the first record whose time is `from_ms` or later, and returns its offset.
+    /// If there is none, returns an offset after the last matching record. `time_of` returns the time of a
+    /// record. A record without a time is treated as recent enough.
     ///
     /// # Errors
     /// As [`Client::fetch`].

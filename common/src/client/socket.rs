@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 
-/// How long a connection is idle before it is probed. This is short enough that the client usually notices a lost
-/// machine before the user does.
+/// How long a connection is idle before TCP sends a keepalive probe. The time is short enough that the
+/// client usually notices a dead machine before the user does.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
 /// The time between two probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The number of unanswered probes after which the connection is closed. One or two may get lost.
+/// The number of unanswered keepalive probes after which the connection is closed. It allows for the
+/// loss of one or two probes.
 const KEEPALIVE_PROBES: u32 = 3;
 
 /// Sets the options of a connected socket.

@@ -1,13 +1,15 @@
 //! Decides what a client logs about its brokers, so that each change is logged only once.
 //!
-//! This is pure state between the dialer and the log. While connections are made and lost, it returns one line for the
-//! first connection, one when the client has moved to another broker, one when no broker serves, and one when a broker
-//! serves again. The attempts in between are logged at debug level.
+//! This module does no I/O. It is informed of each connection and each failure, and returns the line to
+//! log. It returns one line for the first connection, one when the client has moved to another broker,
+//! one when no broker serves requests, and one when a broker serves them again. The attempts in between
+//! are logged at debug level.
 //!
-//! A broker that has no leader may accept a connection and still be unable to serve. So a logged outage is over only
-//! when a broker *serves* (it answered a record or accepted a subscription). Accepting the connection is not enough.
-//! Invariant: after a broker has served, at most two lines are returned before a broker serves again, however many
-//! attempts there are.
+//! A broker that has no leader may accept a connection and still be unable to serve requests. So
+//! accepting a connection does not end a logged outage. The outage ends only when a broker *serves*,
+//! which means that it answers a record or accepts a subscription. Invariant: at most two lines are
+//! returned between the end of one period of service and the start of the next, however many attempts
+//! there are.
 
 /// A line that the client logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,8 +26,8 @@ pub(crate) struct Telling {
     brokers: usize,
     /// The broker that the client last reported as connected.
     at: Option<String>,
-    /// Each broker that has failed since requests were last served, with the reason for its latest failure. There is at
-    /// most one entry per broker.
+    /// The brokers that have failed since a request was last served, each with the reason for its latest
+    /// failure. There is at most one entry per broker.
     failed: Vec<(String, String)>,
     failures: usize,
     /// Whether a new connection has been logged since a broker last served requests.
@@ -84,8 +86,8 @@ impl Telling {
             None => self.failed.push((broker.to_owned(), reason.to_owned())),
         }
         self.failures += 1;
-        // The loss of a connection does not count as an attempt. After it, every broker is tried once before an outage
-        // is logged.
+        // An outage is logged only after every broker has been tried once. The loss of the previous connection
+        // is not such an attempt, so it adds one to the required number of failures.
         let enough = self.brokers + usize::from(self.at.is_some());
         if self.outage_told || self.failures < enough {
             return None;

@@ -1,4 +1,5 @@
-//! The optional parts of a record, which few records have: headers, and a key or a payload that is null.
+//! The optional parts of a record: its headers, and flags that say whether the key or the payload is
+//! null. Few records have these parts.
 //!
 //! ```text
 //! extras  = nulls header*        nulls = one byte: 1 the key is null, 2 the payload is null
@@ -18,7 +19,8 @@ const PAYLOAD: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Extras<'a>(&'a [u8]);
 
-/// The optional parts of a record (headers and null marks) in a buffer of their own.
+/// The optional parts of a record in an owned buffer: its headers, and flags that say whether the key or
+/// the payload is null.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExtrasBuf(Vec<u8>);
 
@@ -67,7 +69,7 @@ impl<'a> Extras<'a> {
         })
     }
 
-    /// Copies the headers and null marks into a buffer of their own.
+    /// Copies the headers, and the flags for a null key or payload, into an owned buffer.
     #[must_use]
     pub fn to_buf(self) -> ExtrasBuf {
         ExtrasBuf(self.0.to_vec())
@@ -101,7 +103,7 @@ impl ExtrasBuf {
         }
     }
 
-    /// Returns the headers and null marks in the form in which a record holds them.
+    /// Returns a borrowed view of the headers and of the flags for a null key or payload.
     #[must_use]
     pub fn get(&self) -> Extras<'_> {
         Extras(&self.0)

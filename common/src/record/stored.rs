@@ -1,8 +1,9 @@
 //! Reads the records in the body of a batch, with no more work than the reader needs.
 //!
-//! The reader chooses what it gets as the topic of a record: the name, a number that it has assigned to the topic, or
-//! nothing if it does not want the topic. It chooses this value when a record contains the name in full. Later records
-//! refer to the name by its ordinal, and the reader gets the same value for them.
+//! The caller chooses how the topic of a record is represented: as the name, as a number that the caller
+//! has assigned to the topic, or as nothing if the topic is not wanted. The caller supplies this value
+//! when a record contains the name in full. Later records refer to the name by its ordinal, and are
+//! returned with the same value.
 
 use super::rest::Rest;
 use super::{
@@ -58,15 +59,16 @@ impl<'a, T: Copy> StoredRecords<'a, T> {
         self.len - self.rest.0.len()
     }
 
-    /// Whether the next record begins a new part of the body. The first part does not count.
+    /// Whether the next record begins a new part of the body. Returns false for the first record of the
+    /// body.
     #[inline]
     #[must_use]
     pub fn begins_part(&self) -> bool {
         self.rest.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
     }
 
-    /// Returns the next record. `name` converts a topic's name to the caller's representation of the topic. If `name`
-    /// returns `None`, the record counts as damaged.
+    /// Returns the next record. `name` converts a topic's name to the caller's representation of the topic.
+    /// If `name` returns `None`, this function returns an error, as it does for a damaged record.
     #[inline]
     pub fn next(
         &mut self,

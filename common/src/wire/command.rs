@@ -1,4 +1,4 @@
-//! The commands that a client sends, one a line.
+//! The commands that a client sends, one per line.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,7 @@ pub enum ProducerMode {
 /// The parts of a record other than its topic, key and payload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct With {
-    /// The sequence, as in PRODUCE_ONCE.
+    /// The producer's sequence number for the record, as in PRODUCE_ONCE.
     pub sequence: Option<u64>,
     /// The headers, and whether the key or the payload is null.
     pub extras: ExtrasBuf,
@@ -78,9 +78,9 @@ pub enum Command<'a> {
         /// The payload.
         payload: Cow<'a, [u8]>,
     },
-    /// Appends a record that has headers, or a key or payload that is null.
+    /// Appends a record that has headers, a null key or a null payload.
     ProduceWith {
-        /// The headers, the null key or payload, and the sequence.
+        /// The headers, flags that say whether the key or the payload is null, and the sequence number.
         with: Box<With>,
         /// The topic of the record.
         topic: &'a str,
@@ -89,7 +89,8 @@ pub enum Command<'a> {
         /// The payload; empty if it is null.
         payload: Cow<'a, [u8]>,
     },
-    /// Asks the broker to send headers, and to mark keys and payloads that are null.
+    /// Asks the broker to include the headers when it sends records, and to indicate whether a key or
+    /// payload is null.
     Headers,
     /// Asks for matching records as they arrive.
     Subscribe {

@@ -23,7 +23,8 @@ pub(super) fn number(field: &[u8], what: &str) -> Result<u64, WireError> {
 /// The maximum number of decimal digits of a `u64`.
 pub(super) const DIGITS: usize = 20;
 
-/// Returns the decimal digits of a number and the index of the first one. This is faster than a format string.
+/// Returns a buffer with the decimal digits of a number, and the index of the first digit in that
+/// buffer. This is faster than a format string.
 pub(super) fn digits(mut value: u64) -> ([u8; DIGITS], usize) {
     let mut digits = [0; DIGITS];
     let mut at = DIGITS;
@@ -47,7 +48,8 @@ pub(super) fn nullable(out: &mut Vec<u8>, raw: &[u8], is_null: bool) {
     }
 }
 
-/// Returns a field in the form in which an error may quote it: short, printable, without line breaks.
+/// Returns a field as text that can be quoted in an error message: short, printable and without line
+/// breaks.
 pub(super) fn printable(field: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 40;
     let cut = &field[..field.len().min(QUOTED_BYTES_MAX)];

@@ -6,8 +6,8 @@ use super::error::{ErrorCode, WireError};
 use crate::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX};
 use crate::record::{Extras, ExtrasBuf};
 
-/// The ASCII characters that are percent-encoded, because they would end the field, a name or a value, or have another
-/// meaning. Bytes that are not ASCII are always encoded.
+/// The ASCII characters that are percent-encoded. They either are separators (of fields, names or
+/// values) or have another special meaning. Bytes that are not ASCII are always encoded.
 const ENCODED: &AsciiSet =
     &CONTROLS.add(b' ').add(b'%').add(b'&').add(b'=').add(b'+').add(b'|').add(b'\\');
 

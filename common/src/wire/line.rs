@@ -4,9 +4,10 @@
 //! its newline arrives. Its bytes are dropped as they arrive. Invariant: a `LineCutter` never keeps more than
 //! `line_bytes_max` + 2 bytes of an unfinished line, not counting the bytes that the caller appended last.
 //!
-//! The caller gets either one line at a time, with its own reference to the buffer, or all complete lines at once with
-//! a single reference. A broker receives hundreds of lines with one read, and a reference count for each line would
-//! cost as much as decoding the line.
+//! The caller can take one line at a time, or all complete lines at once. A single line has its own
+//! counted reference to the buffer, but lines that are taken together share one reference. This matters
+//! for a broker, which receives hundreds of lines with one read: counting a reference for each line
+//! would cost as much as decoding the line.
 
 use bytes::{Bytes, BytesMut};
 use memchr::{memchr, memrchr};

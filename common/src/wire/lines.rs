@@ -1,5 +1,5 @@
-//! Writes the MESSAGE and ACK lines for the records of one partition. Delivering and acknowledging records consists
-//! mostly of writing these lines.
+//! Writes the MESSAGE and ACK lines for the records of one partition. This code must be fast, because
+//! writing these lines is most of the work of delivering and acknowledging records.
 //!
 //! The lines are the same as those that [`Reply`](super::Reply) writes, but writing them takes less work. The
 //! partition's number is converted to text only once. If an offset is only a little higher than the previous one, the
@@ -14,7 +14,8 @@ use crate::{Offset, PartitionId};
 const MESSAGE: &[u8] = b"MESSAGE|";
 const ACK: &[u8] = b"ACK|";
 
-/// The length of `|offset` for the largest possible offset. In `PositionText`, the offset always ends at this index.
+/// The length of the text `|offset` for the largest possible offset. In the buffer of `PositionText`,
+/// the digits of the offset always end at this index.
 const OFFSET_END: usize = 1 + DIGITS;
 
 /// The maximum length of `|offset|partition` and the byte after it.
@@ -88,7 +89,8 @@ impl AckLines {
     }
 }
 
-/// The offset and the partition of a record, as text in which the offset can be increased.
+/// The offset and the partition of a record as text. The digits of the offset can be increased in place,
+/// without formatting the number again.
 #[derive(Debug, Clone)]
 struct PositionText {
     /// `text[start..end]` is `|offset|partition`, followed by one separator byte. The digits of the record's offset

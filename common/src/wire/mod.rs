@@ -1,8 +1,8 @@
 //! The line protocol, version 1, between a broker and its clients.
 //!
-//! [`mod@line`] splits a stream of bytes into lines, [`escape`] replaces the four bytes that a field must not hold,
-//! [`command`] has the commands of clients and [`reply`] the replies of brokers. All four do no I/O: they only convert
-//! between bytes and values.
+//! [`mod@line`] splits a stream of bytes into lines, [`escape`] replaces the four bytes that a field
+//! must not hold, [`command`] has the commands of clients and [`reply`] the replies of brokers. None of
+//! these modules does I/O: they only convert between bytes and values.
 //!
 //! Decoding borrows from the line and allocates only if a field holds an escape.
 

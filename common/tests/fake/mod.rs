@@ -32,14 +32,14 @@ pub struct Plan {
     /// Pairs of a sequence number and an error. The record with that number is refused once, with
     /// that error.
     pub refuse: Vec<(u64, ErrorCode)>,
-    /// Close the connection at the first ACK, and ignore that ACK.
+    /// Close the connection when the first ACK arrives, without processing that ACK.
     pub lose_ack: bool,
     /// Never answer anything.
     pub silent: bool,
     /// Never answer a PRODUCE_ONCE.
     pub silent_for_records: bool,
-    /// Act as if there were no leader: answer commands that need one with `unavailable`, but
-    /// register producers.
+    /// Act as if there were no leader. Commands that need a leader are answered with `unavailable`,
+    /// but producers can still register.
     pub leaderless: bool,
     /// The maximum number of bytes in one write to the socket.
     pub chunk: Option<usize>,
@@ -242,7 +242,8 @@ fn encode(reply: &Reply<'_>) -> Vec<u8> {
 
 fn write(mut stream: &TcpStream, bytes: &[u8], chunk: Option<usize>) {
     for part in bytes.chunks(chunk.unwrap_or(usize::MAX)) {
-        // This fails if the client has closed the connection. Then it needs no answer.
+        // The write fails if the client has closed the connection. The error is ignored, because
+        // such a client needs no answer.
         let _ = stream.write_all(part);
     }
 }
@@ -281,8 +282,8 @@ fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
         if peer.plan.silent {
             continue;
         }
-        // The lock is held until the answer is written. So answers stay in order, and no new record
-        // for a subscriber is written between the lines of an answer.
+        // The lock is held until the answer is written. This keeps the answers in order, and
+        // prevents a pushed record from being written between the lines of an answer.
         let mut inner = shared.lock().expect("lock");
         if !inner.sessions.iter().any(|s| s.connection == peer.connection) {
             return;

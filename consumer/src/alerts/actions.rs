@@ -1,9 +1,10 @@
 //! The actions of people on alerts: acknowledge, mute, unmute, test, add and remove rules. Each action is a record in
 //! the topic `actions/alerts`.
 //!
-//! No more messages are sent about an acknowledged alert until it is over. No messages are sent about a muted alert
-//! until the mute ends. When the mute ends, the changes that it suppressed are reported if they still apply. Every
-//! consumer reads the acknowledgements and mutes and keeps them in its memory.
+//! No more messages are sent about an acknowledged alert until it is over. No messages are sent about a
+//! muted alert until the mute ends. Changes that happened during a mute are reported when the mute ends,
+//! if they still apply. Every consumer reads the acknowledgements and mutes and keeps them in its
+//! memory.
 //!
 //! This module does no I/O. An action that cannot be understood is refused with an error that says what to write.
 
@@ -21,7 +22,8 @@ pub const KEY: &[u8] = b"alerts";
 /// The name that stands for every rule.
 pub const EVERY_RULE: &str = "+";
 
-/// The maximum number of mutes that are active at once. It is more than people set by hand.
+/// The maximum number of mutes that are active at once. People who set mutes by hand will not reach this
+/// limit.
 pub const MUTES_MAX: usize = 1_000;
 
 /// A mute: no messages are sent about some alerts until a given time.

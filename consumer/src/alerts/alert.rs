@@ -23,8 +23,8 @@ pub enum Sense {
     /// The measured value, which passed a limit.
     #[default]
     Value,
-    /// A value that the rule tests for equality, as in `health == unhealthy`. Messages do not show the number in
-    /// `value`, because the limit (`unhealthy`) says enough.
+    /// A value that the rule tests for equality, as in `health == unhealthy`. Messages show only the text
+    /// that the value is compared with (`unhealthy`), because the number in `value` would add nothing.
     Equality,
     /// The amount by which a counter grew.
     Growth,
@@ -69,8 +69,8 @@ pub struct Alert {
     /// Further facts about the container: how it ended, and its samples of the last minute.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
-    /// The complete text of the alert, if the text is not built from the other fields. It is set for test messages,
-    /// and for alerts that were read from the record of another consumer.
+    /// The complete text of the alert. It is set only for test messages and for alerts that were read from
+    /// the record of another consumer. For all other alerts, the text is built from the other fields.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub said: String,
 }
@@ -111,7 +111,8 @@ impl Alert {
         Self { rule, topic, severity, at_ms, since_ms: None, said, ..Self::example() }
     }
 
-    /// Whether this is a test message. Test messages have a topic to which no rule applies.
+    /// Whether this is a test message. A test message is recognized by its special topic, to which no rule
+    /// applies.
     #[must_use]
     pub fn is_test(&self) -> bool {
         self.topic == actions::TOPIC
@@ -123,8 +124,9 @@ impl Alert {
         (&self.rule, &self.topic) == (&other.rule, &other.topic)
     }
 
-    /// Combines this change with a later change of the same alert. No notification may have been sent for either
-    /// change. Returns the change to notify people of, or `None` if the later change cancels this one.
+    /// Combines this change with a later change of the same alert. Call it only if people were not notified
+    /// of either change. Returns the change to notify people of, or `None` if the later change cancels this
+    /// one.
     #[must_use]
     pub fn followed_by(&self, later: &Self) -> Option<Self> {
         match (self.kind, later.kind) {
@@ -153,8 +155,8 @@ impl Alert {
     }
 
     /// Returns the payload of the record for this change. It is a flat JSON object, like every payload under
-    /// AKLight's topics. `state` is the state that the rule keeps for the topic. `messages` are the unique
-    /// references of the alert's notifications that have not been sent yet.
+    /// AKLight's topics. `state` is the state that the rule keeps for the topic. `messages` holds the unique
+    /// names (references) of the unsent messages about the alert.
     #[must_use]
     pub fn record_payload(
         &self,
@@ -220,7 +222,8 @@ impl Alert {
     }
 }
 
-/// How messages describe what a rule compares: the words, the unit and the limit.
+/// The parts with which a message describes a rule's comparison: the name of the measured value, its
+/// unit and the limit.
 struct Reading {
     sense: Sense,
     measure: String,
@@ -268,8 +271,8 @@ impl Reading {
     }
 }
 
-/// Returns the text of a limit. The text includes a unit if messages convert the values to another unit, such as bytes
-/// to MB.
+/// Formats the limit of a rule. The text includes a unit only for values that messages convert to
+/// another unit, such as bytes to MB.
 fn beyond(threshold: &Threshold, unit: &str) -> String {
     match unit {
         "bytes" | "bytes/s" | "us" => {
@@ -286,7 +289,7 @@ pub struct People {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
-    /// The fallback channels that have sent a notification of the alert, but not yet of its end.
+    /// The fallback channels that have reported that the alert fires, but have not yet reported its end.
     pub told_by: Vec<Channel>,
 }
 
@@ -335,8 +338,9 @@ pub(crate) fn happened(alert: &Alert) -> String {
     }
 }
 
-/// The maximum number of characters that one alert takes in a message. This is enough for the longest topic and all
-/// facts about a container, and every service accepts this length.
+/// The maximum number of characters that one alert takes in a message. This is enough for the longest
+/// topic together with all facts about a container. Every delivery service accepts a text of this
+/// length.
 pub(crate) const WHAT_CHARS_MAX: usize = 800;
 
 /// Returns a text as one line that is short enough for any message.

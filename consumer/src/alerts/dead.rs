@@ -1,4 +1,4 @@
-//! Dead letters: the messages about alerts that could not be delivered. Each is a JSON line in the file
+//! Dead letters: messages that could not be delivered to people. Each is a JSON line in the file
 //! `DIR/alerts.dead`.
 //!
 //! A running consumer only appends to this file. `aklight alerts retry` first renames the file to
@@ -17,11 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Destination, Notice};
 
-/// The maximum size of `alerts.dead`: about ten thousand messages. If the file is full, nobody has read it for weeks,
-/// and the disk space is needed for other things.
+/// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand messages. The file
+/// fills up only if nobody reads it for weeks, and further messages would then only waste disk space.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// A message about alerts that could not be delivered.
+/// An alert message that could not be delivered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadLetter {
     /// The time at which delivery was given up, in the format of RFC 3339.
@@ -35,8 +35,8 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// Splits an e-mail to all `recipients` into one dead letter for each recipient. Earlier versions wrote such
-    /// combined e-mails. Any other dead letter is returned unchanged.
+    /// Splits an e-mail that is addressed to all recipients together into one dead letter for each of
+    /// `recipients`. Only earlier versions wrote such e-mails. Any other dead letter is returned unchanged.
     #[must_use]
     pub fn spread(self, recipients: &[Destination]) -> Vec<Self> {
         let notices = self.notice.clone().spread(recipients).into_iter();
@@ -118,9 +118,9 @@ impl DeadLetters {
         file.write_all(&line).and_then(|()| file.sync_all()).map_err(error)
     }
 
-    /// Moves the dead letters to another file and returns them, so that they can be sent again. If that file still
-    /// exists, because an earlier retry was killed, returns only the letters in it. The file stays until
-    /// [`DeadLetters::forget_taken`].
+    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be sent
+    /// again. If a killed retry has left that file behind, nothing is moved, and only the letters in that
+    /// file are returned. The file stays until [`DeadLetters::forget_taken`] is called.
     ///
     /// # Errors
     /// [`DeadError`]; no letter is lost then.

@@ -1,4 +1,4 @@
-//! Converts the state that a consumer keeps between runs to the text of its state file, and back.
+//! Encodes and decodes the state file, a text file in which a consumer keeps its state between runs.
 //!
 //! Each line begins with a word that says what it holds. The fields after it are separated by `|`, which no topic
 //! contains. In some lines, a JSON object takes the whole rest of the line.
@@ -22,8 +22,9 @@
 //! end|CRC-32C of all bytes before this line, in hexadecimal digits
 //! ```
 //!
-//! A person can find the line of a topic with `grep 'topic|NAME'`. Without the checksum, a changed digit in an offset
-//! would silently skip or repeat records.
+//! A person can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum,
+//! because a changed digit in an offset would otherwise make the consumer silently skip or repeat
+//! records.
 //!
 //! Files of version 1 have no `labels`, `name`, `rule`, `mute`, `acknowledged` and `stand-in` lines. They are read in
 //! the same way.
@@ -308,7 +309,7 @@ pub(super) mod tests {
     fn every_flipped_bit_and_every_cut_is_noticed() {
         let good = encode(&full());
         for at in 0..good.len() {
-            // A change of the very last newline is not damage.
+            // The last byte is not tested, because the file is still valid if its final newline is changed.
             let mut bad = good.clone();
             bad[at] ^= 1 << (at % 8);
             if at + 1 < good.len() {

@@ -1,8 +1,8 @@
 //! The state that a consumer keeps from one run to the next.
 //!
-//! Invariants: the offset at which the consumer continues to read a partition (`next`) is greater than the offset of
-//! every record that was processed in that partition (`processed`). The records about alerts that wait for the broker
-//! (`announcements`) are in the order of their sequence numbers, without a gap below `next_sequence`.
+//! Invariants: in each partition, the next offset to read (`next`) is greater than every processed
+//! offset (`processed`). The alert records that wait for the broker (`announcements`) have consecutive
+//! sequence numbers in ascending order, and the last one is `next_sequence` minus one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,22 +19,24 @@ use crate::rules::machine::TopicState;
 use crate::rules::names::Named;
 use crate::rules::{Channel, Container};
 
-/// The maximum number of messages that wait to be sent through one channel, such as e-mail. The channels are counted
-/// separately, so that a channel that cannot be reached takes no room from another. Nobody would read more messages, so
-/// further ones are given up and kept as dead letters.
+/// The maximum number of messages that wait to be sent through one channel, such as e-mail. Further
+/// messages are given up and kept as dead letters, because nobody would read that many. Each channel is
+/// counted separately, so that an unreachable channel cannot use up the room of the others.
 pub const NOTICES_MAX: usize = 256;
 
-/// The maximum number of alerts in one message. Even with the longest topics, a telephone can show the text.
+/// The maximum number of alerts in one message. With this limit, a phone can show the whole text even if
+/// all topics have the maximum length.
 pub const GROUP_MAX: usize = 50;
 
 /// The maximum number of records about alerts (announcements) that wait for a broker. When this limit is reached,
 /// the consumer judges no samples until half of the records are stored. At the limit, the records take a few
 /// megabytes of the state file.
 ///
-/// The consumer compares the number of waiting records with this limit before each sample and before each check for
-/// missing samples. So the last sample or check may exceed the limit, by at most one change of each topic under
-/// each rule. After a crash, the waiting records are sent again. The broker recognizes a repeated record only if it
-/// still remembers the sequence number. It remembers twice as many sequence numbers as this limit, which is enough.
+/// The consumer checks this limit before each sample and before each search for missing samples. So the
+/// last sample or search may exceed the limit, by at most one record for each pair of topic and rule.
+/// After a crash, the waiting records are sent again, and the broker must recognize the repeats by their
+/// sequence numbers. The broker can do so, because it remembers twice as many sequence numbers as this
+/// limit.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
@@ -42,9 +44,9 @@ pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 /// never fires again would stay forever.
 pub const STAND_INS_MAX: usize = 1_000;
 
-/// The maximum number of topics whose offsets are listed in the state file, for people who read it. The file is written
-/// every few seconds, and without a limit, topics that are used only for a short time would fill it. The topics that
-/// were silent for longest are removed first.
+/// The maximum number of topics whose offsets are listed in the state file. The list is meant for people
+/// who read the file. Without a limit, short-lived topics would fill the file, which is written every
+/// few seconds. The topics that have been silent for the longest time are removed first.
 pub const TOPICS_MAX: usize = 10_000;
 
 /// Where a message about alerts is sent.
@@ -60,14 +62,16 @@ pub enum Destination {
     },
     /// A webhook.
     Webhook {
-        /// The host, as in `ntfy.sh`. Empty in files of versions that had only one webhook.
+        /// The host, as in `ntfy.sh`. It is empty if the state file comes from an earlier version that supported
+        /// only one webhook.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         to: String,
     },
     /// A recipient of mails.
     Email {
-        /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. Empty in files of versions
-        /// that sent one mail to all recipients: see [`Notice::spread`].
+        /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. It is empty if the
+        /// state file comes from an earlier version that sent one mail to all recipients: see
+        /// [`Notice::spread`].
         #[serde(default)]
         to: String,
     },
@@ -120,21 +124,22 @@ pub struct Notice {
     /// The earliest time at which the message is sent, in Unix milliseconds. Until then more alerts may be added.
     #[serde(default)]
     pub due_ms: u64,
-    /// Whether the message has not been handed to a delivery service yet, so that its content may still change. State
-    /// files of earlier versions lack this field, and any message in such a file may already have been sent.
+    /// Whether the message is certainly unsent, so that its content may still change. It is true until the
+    /// message is handed to a delivery service. It is false if a state file of an earlier version lacks this
+    /// field, because such a message may already have been sent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsent: bool,
     /// The channels to try, in this order, if the message cannot be delivered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback: Vec<Channel>,
-    /// Whether another channel or the console has already reported the alerts, because this message could not be
-    /// delivered for a while.
+    /// Whether the alerts were already reported through a fallback channel or on the console. This happens
+    /// when the message cannot be delivered for a while.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
-    /// The text that identifies the message. It must never change. Normally this field is empty, and the text is made
-    /// from the message's id and the time of its first alert: see [`Self::reference`]. That time may change if another
-    /// consumer takes over the message, or if the alerts in the message are updated before it is sent. In these two
-    /// cases, the original text is stored here.
+    /// The text that identifies the message, or empty if that text can be computed. The text must never
+    /// change. It is normally computed from the message's id and the time of its first alert: see
+    /// [`Self::reference`]. But that time may change when another consumer takes over the message, or when
+    /// its alerts are updated before it is sent. In these two cases, the original text is stored here.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the message when it accepted it.
@@ -188,8 +193,8 @@ impl Notice {
         std::iter::once(&self.alert).chain(&self.more)
     }
 
-    /// Returns the alerts that the message must contain after the change `later`, or `None` if the message does not
-    /// contain the alert that has changed.
+    /// Applies the change `later` to a copy of the message's alerts, and returns the resulting alerts.
+    /// Returns `None` if the message does not contain the alert that has changed.
     #[must_use]
     pub fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
         let after = |alert: &Alert| match alert.is_same(later) {
@@ -202,8 +207,9 @@ impl Notice {
         })
     }
 
-    /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts` is empty.
-    /// The copy keeps the unique name (reference) that the message has when `consumer` sends it.
+    /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts`
+    /// is empty. The copy keeps the unique name (reference) of the original. `consumer` is the id of the
+    /// sending consumer, which is part of that name.
     #[must_use]
     pub fn telling(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
@@ -263,9 +269,9 @@ impl StandIn {
 pub struct Memory {
     /// The id of the consumer.
     pub consumer: String,
-    /// The producer id under which this consumer stores records about alerts. Each new state file gets a new id,
-    /// because its sequence numbers start at 1 again. With the old id, the broker would take the new records for
-    /// repeats.
+    /// The producer id under which this consumer stores records about alerts. Each new state file gets a new
+    /// id, because the sequence numbers start at 1 again. Under the old id, the broker would mistake the new
+    /// records for repeats.
     pub producer: String,
     /// The sequence number of the next record about an alert.
     pub next_sequence: u64,
@@ -338,8 +344,8 @@ impl Memory {
         }
     }
 
-    /// Removes a tenth of the entries of `processed`. The entries whose offsets lie furthest behind the current read
-    /// position of their partition are removed.
+    /// Removes a tenth of the entries of `processed`. It chooses the entries that are furthest behind the
+    /// current read position of their partition.
     fn forget_stale(&mut self) {
         let behind = |partition: &PartitionId, offset: &Offset| {
             self.next.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
@@ -349,9 +355,9 @@ impl Memory {
         self.processed.retain(|(_, partition), offset| behind(partition, offset) < *most);
     }
 
-    /// Changes the name of a container. The acknowledgements of its alerts, and the fallback channels that reported
-    /// them, move to the new name. A mute that names the container then applies to both names: to this container, and
-    /// to another container that may take the old name.
+    /// Changes the name of a container. The entries for its acknowledged alerts and for its fallback
+    /// channels move to the new name. A mute that names the container is copied to the new name. The
+    /// original mute stays, so it also applies to any container that takes the old name.
     pub fn rename(&mut self, from: &Container, to: &Container) {
         for acknowledged in &mut self.acknowledged {
             if let Some(topic) = from.renamed(&acknowledged.topic, to) {
@@ -370,8 +376,8 @@ impl Memory {
         self.mutes.extend(more.into_iter().take(MUTES_MAX - self.mutes.len().min(MUTES_MAX)));
     }
 
-    /// Continues to read a partition at `offset`, because its log was replaced by another one, for example after the
-    /// broker's data was deleted.
+    /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
+    /// replaced, for example after the broker's data was deleted.
     pub fn restart(&mut self, partition: PartitionId, offset: Offset) {
         self.next.insert(partition, offset);
         self.processed.retain(|(_, of), _| *of != partition);

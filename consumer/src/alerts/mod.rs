@@ -1,11 +1,16 @@
-//! Alerts: what happened, what people must still be told of it, and the file that remembers both.
+//! Alerts, the unsent messages about them, and the state file that stores both.
 //!
 //! # The order of steps that protects messages from `kill -9`
 //!
-//! 1. A record changes the state of a rule's state machine. The new state and the record's offset are put into one [`Memory`], together with every message to people ([`Notice`]) and every record about the alert ([`Announcement`]) that the change causes.
+//! 1. A record changes the state of a rule's state machine. The new state and the record's offset are
+//!    put into one [`Memory`], together with every message to people ([`Notice`]) and every record about
+//!    the alert ([`Announcement`]) that the change causes.
 //! 2. The memory is written as one file, atomically and synced ([`store`]).
-//! 3. Only then are messages sent: the console prints, the queues of the channels receive the messages that are due, and the records about alerts go to the broker.
-//! 4. Delivered messages and stored records are removed from the memory, and the file is written again. The record that caused them is acknowledged to the broker after the broker has stored the records about its alerts.
+//! 3. Only then are messages sent: the console prints, the queues of the channels receive the messages
+//!    that are due, and the records about alerts go to the broker.
+//! 4. Delivered messages and stored records are removed from the memory, and the file is written again.
+//!    The record that caused them is acknowledged to the broker after the broker has stored the records
+//!    about its alerts.
 //!
 //! If the consumer is killed before step 2, no message was sent. The broker sends the record again, and the consumer
 //! judges it again from the old state. If the consumer is killed between steps 2 and 4, it skips the record after the
@@ -22,20 +27,21 @@
 //!
 //! # Two consumers of one name
 //!
-//! Of several consumers with the same id, on any machines, only one works at a time: [`crate::lease`]. The others wait.
-//! When the first consumer stops, one of them continues its work. The broker knows the offsets, and the records of the
-//! alerts hold their states (`engine::adopting`). Messages that wait in the file of the first consumer are sent by the
-//! second (`engine::untold`): the record of an alert names the messages about it that are still to be sent, and this
-//! record is stored before the sample is acknowledged to the broker. The second consumer sends each message under the
-//! same unique name (reference) as the first one. So repeats are avoided or recognized in the same way as after a kill
-//! (the table above).
+//! Of several consumers with the same id, on any machines, only one is active at a time: see
+//! [`crate::lease`]. When the first consumer stops, a second one continues its work. It gets the offsets
+//! from the broker, and the states of the alerts from their records (`engine::adopting`). It also sends
+//! the messages that wait in the state file of the first consumer (`engine::untold`). It can do so
+//! because the record of an alert lists the unsent messages about that alert. This record is stored
+//! before the sample is acknowledged to the broker. The second consumer sends each message under the
+//! same unique name (reference) as the first one. So repeats are avoided or recognized in the same way
+//! as after a kill (the table above).
 //!
-//! Two cases are not covered. If a machine dies after it handed a message to a delivery service and before it recorded
-//! the alert at the broker, its successor sends the message a second time. With `--group-wait`, each message waits
-//! before it is handed over, and the alert is normally recorded in that time. A consumer that is cut off from the
-//! brokers, but not from a delivery service, goes on sending messages about the records that it has judged. If its
-//! successor asks the service for a message at the very moment at which the first consumer sends it, both send the
-//! message.
+//! A message can still be sent twice in two cases. In the first case, a machine dies after it has handed
+//! a message to a delivery service, but before it has recorded the alert at the broker. The next
+//! consumer then sends the message again. `--group-wait` makes this unlikely, because the alert is
+//! normally recorded while the message waits. In the second case, a consumer is cut off from the brokers
+//! but still reaches a delivery service, so it keeps sending its messages. If the next consumer looks a
+//! message up at the service just as the first consumer sends it, both consumers send the message.
 
 pub mod actions;
 pub mod alert;

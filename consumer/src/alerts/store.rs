@@ -1,8 +1,9 @@
-//! The file that holds the state that a consumer keeps between runs: `DIR/{id}.offsets`, replaced as a whole by every
-//! write.
+//! The state file `DIR/{id}.offsets`, in which a consumer keeps its state between runs. Every write
+//! replaces the whole file.
 //!
-//! A damaged file is renamed, never removed. The consumer then does not start, and its error message says what to do.
-//! At the next start it continues at the offsets that the broker has stored.
+//! If the file is damaged, the consumer renames it and exits with an error message that says what to do.
+//! A damaged file is never removed. At the next start, the consumer continues at the offsets that the
+//! broker has stored.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -70,9 +71,10 @@ pub enum StoreError {
     },
 }
 
-/// Whether a file of this name in `folder` was made by a consumer: a state file (also a damaged one), a lock file, or
-/// the file of undelivered messages. Other programs have files named `*.lock` too, so a lock file counts only if the
-/// state file of the same consumer is in the folder.
+/// Whether the file `name` in `folder` was created by a consumer. A consumer creates a state file (which
+/// may be renamed as damaged), a lock file, and a file of undelivered messages. Other programs have
+/// files named `*.lock` too, so a lock file is accepted only if the matching state file is in the
+/// folder.
 #[must_use]
 pub fn is_ours(folder: &Path, name: &str) -> bool {
     let consumer = name.strip_suffix(".lock");
@@ -95,14 +97,15 @@ fn path(folder: &Path, consumer: &str) -> PathBuf {
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
-    /// The lock, held until the process ends in any way. It has a file of its own, because each write replaces the
-    /// state file by a new one.
+    /// The lock, which is held until the process exits or is killed. A separate file is locked, because each
+    /// write replaces the state file with a new one.
     _lock: File,
 }
 
 impl Store {
-    /// Opens the state file of `consumer` in `folder` and reads it. Creates the folder and a file without any state if
-    /// they do not exist, so that a folder that is not writable is noticed at the start and not at the first alert.
+    /// Opens the state file of `consumer` in `folder` and reads it. Creates the folder and an empty state
+    /// file if they do not exist. As a result, an unwritable folder is noticed at startup instead of at the
+    /// first alert.
     ///
     /// # Errors
     /// [`StoreError`].

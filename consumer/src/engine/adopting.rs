@@ -1,10 +1,10 @@
 //! Takes over from another consumer of the same name. The states of the other consumer's alerts are read from the
 //! records that it stored at the broker, because its state file is on another machine or lost.
 //!
-//! The records of alerts do not say which topics were receiving samples. So for a rule that fires when samples are
-//! missing, every topic that has a stored sample counts as in use. The time without samples is counted from the
-//! takeover. State that is not in the records is lost: the growth of counters within a window, and the CPU and memory
-//! use of containers in the last minute.
+//! The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
+//! samples watches every topic that has a stored sample. The time without samples is counted from the
+//! takeover. State that is not in the records is lost: the growth of counters within a window, and the
+//! CPU and memory use of containers in the last minute.
 
 use std::collections::{HashMap, HashSet};
 
@@ -62,7 +62,8 @@ struct Record {
     sample_ts: Option<u64>,
     #[serde(default)]
     late: bool,
-    /// Whether people were last told that the alert fires. Missing in records of earlier versions.
+    /// Whether the last notification that people received said that the alert fires. Missing in records of
+    /// earlier versions.
     told: Option<bool>,
     #[serde(default)]
     consumer: String,
@@ -76,9 +77,10 @@ impl Record {
     /// Converts the record to an alert, so that people can be told of it.
     fn alert(&self) -> Alert {
         let kind = if self.state == "firing" { Kind::Fired } else { Kind::Resolved };
-        // In the state `pending`, the previous alert is over, and the value is beyond the limit again, but not yet for
-        // long enough to fire. People must still be told that the previous alert is over. The value and the times in
-        // the record belong to the possible new alert, so the text does not contain them.
+        // The state `pending` means here that the previous alert is over and a new one may follow: the value is
+        // beyond the limit again, but not yet for long enough to fire. People must still be told that the
+        // previous alert is over. The text omits the record's value and times, because they belong to the new
+        // alert.
         let is_again = self.state == "pending";
         Alert {
             kind,
@@ -106,8 +108,8 @@ impl Record {
 }
 
 impl Engine {
-    /// Returns the patterns of the topics whose missing samples cause an alert. Rules that are defined in the labels of
-    /// containers are not included.
+    /// Returns the topic patterns of the rules that fire when samples are missing. Rules that are defined in
+    /// the labels of containers are not included.
     #[must_use]
     pub fn awaited(&self) -> Vec<Pattern> {
         let rules = self.rules().iter();
@@ -123,15 +125,16 @@ impl Engine {
         let messages = Messages::read(&self.parts.memory.consumer, &left.deliveries);
         self.drop_outdated(left, &messages);
         let memory = &mut self.parts.memory;
-        // The broker knows where to continue, because the consumer that was active before acknowledged the records that
-        // it had processed.
+        // The local offsets are discarded. The broker knows where to continue, because the previously active
+        // consumer acknowledged the records that it had processed.
         memory.next.clear();
         memory.processed.clear();
         memory.acknowledged.clear();
         memory.stand_ins.clear();
         memory.mutes.clear();
-        // The actions of people are applied before the descriptions of containers. If a description says that a
-        // container was renamed, the mutes are then known, and are extended to the new name.
+        // The actions of people are applied before the descriptions of containers. A description may say that a
+        // container was renamed, and the mutes must already be known so that they can be extended to the new
+        // name.
         for message in &left.actions {
             match Action::parse(&message.payload, None) {
                 Ok(Action::Acknowledge { .. }) | Err(_) => {}
@@ -180,8 +183,8 @@ impl Engine {
             let sample_ms = record.sample_ts.unwrap_or(at_ms);
             let phase = match record.state.as_str() {
                 "firing" => Phase::Firing { since_ms, said_ms: at_ms },
-                // `Phase::Pending` needs a time by the clock of the machine that measured the samples. The time in the
-                // record (`since`) is by the consumer's clock, so it is converted.
+                // The start time in the record (`since`) comes from the consumer's clock. It is converted, because
+                // `Phase::Pending` uses the clock of the machine that measured the samples.
                 "pending" => {
                     Phase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
                 }
@@ -193,8 +196,8 @@ impl Engine {
             let state = TopicState {
                 phase,
                 told,
-                // Samples up to this time are already judged. The broker may send them again if they were not
-                // acknowledged in time.
+                // Samples up to this time were already judged, so they are ignored if the broker sends them again. The
+                // broker does so if they were not acknowledged in time.
                 sample_ms: sample_ms.saturating_add(1),
                 heard_ms: now_ms,
                 interval_ms: intervals.get(&topic).copied().unwrap_or_default(),

@@ -1,13 +1,15 @@
 //! Compares this consumer's offsets with the broker's, and handles the backlog: the records that were stored while no
 //! consumer was running.
 //!
-//! The backlog is read first, as fast as it arrives, and judged like all other records. A problem may begin and end
-//! within the backlog. So people are told only after the whole backlog is read, and only of what is still true then.
+//! The backlog is read first, as fast as it arrives, and judged like all other records. A problem may
+//! begin and end within the backlog. So notifications wait until the whole backlog is read, and report
+//! only what is still true then.
 //!
-//! The backlog of a partition ends where its log ended when the consumer connected. The last records before that end
-//! may be ones that this consumer does not receive. So the backlog is also over when none of its records arrived for
-//! one tick (half a second), and after [`TICKS_MAX`] ticks in any case. A broker must first report where the logs end.
-//! If it has not done so by the second tick, the consumer does not wait any longer.
+//! The backlog of a partition ends at the offset where its log ended when the consumer connected. The
+//! consumer may never reach that offset, because it may not subscribe to the topics of the last records.
+//! So it also treats the backlog as finished if no backlog record arrives for one tick (half a second),
+//! and after [`TICKS_MAX`] ticks at the latest. The end offsets come from a broker. If no broker has
+//! reported them by the second tick, the consumer stops waiting for them.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +18,12 @@ use aklight_common::{Offset, PartitionId};
 use super::keeping::Unwritten;
 use super::{Engine, Processed};
 
-/// The maximum time for reading the records that were stored while no consumer was running, in ticks of half a second:
-/// two minutes. If reading takes longer, people are told the state at that time.
+/// The maximum time for reading the backlog, in ticks of half a second (two minutes in total). The
+/// backlog consists of the records that were stored while no consumer was running. When this time is up,
+/// people are notified of the current alerts even if the backlog is not completely read.
 const TICKS_MAX: u32 = 240;
 
-/// The records that were stored before the consumer connected and that it has not read yet.
+/// The backlog: the unread records that were stored before the consumer connected.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     ends: BTreeMap<PartitionId, Offset>,
@@ -33,7 +36,8 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Creates a backlog of the records before these offsets, which are the ends of the partitions' logs.
     pub(super) fn new(ends: &[(PartitionId, Offset)]) -> Self {
-        // `read` is true at first, because the first records may arrive only after the first call of `tick`.
+        // `read` starts as true, so that the first call of `tick` does not end the backlog before any record has
+        // had time to arrive.
         Self { ends: ends.iter().copied().collect(), awaited: false, read: true, ticks: 0 }
     }
 
@@ -70,8 +74,8 @@ impl Engine {
         self.backlog = Backlog::new(ends);
     }
 
-    /// Is called before the consumer reads the backlog: the records that were stored while it was not running.
-    /// Notifications wait until the backlog is read, because its records may change their content.
+    /// Holds back notifications until the backlog is read, because the backlog may change what they must
+    /// say. The backlog consists of the records that were stored while the consumer was not running.
     pub fn await_backlog(&mut self) {
         self.backlog = Backlog { awaited: true, read: true, ..Backlog::default() };
     }
@@ -82,9 +86,9 @@ impl Engine {
         self.backlog.tick();
     }
 
-    /// Compares the offsets from which the broker is going to send records (`positions`) with the next offsets that
-    /// this consumer has to process. Returns the partitions in which the broker would send records that this consumer
-    /// has already processed. Each partition is returned with the broker's offset and then the consumer's offset.
+    /// Returns the partitions in which the broker would resend records that this consumer has already
+    /// processed. `positions` holds the offsets from which the broker is going to send. Each result consists
+    /// of the partition, the broker's offset, and the next offset that this consumer has to process.
     #[must_use]
     pub fn behind(
         &self,
@@ -97,8 +101,8 @@ impl Engine {
             .collect()
     }
 
-    /// Continues to read a partition at `position`. The partition's log ends before the last processed offset, so it
-    /// was replaced by another log.
+    /// Sets the read position of a partition to `position`. It is called when the partition's log ends
+    /// before the last processed offset, which shows that the log was replaced.
     pub fn restart_partition(&mut self, partition: PartitionId, position: Offset) {
         self.parts.memory.restart(partition, position);
         self.unacknowledged.remove(&partition);

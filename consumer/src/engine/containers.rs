@@ -60,8 +60,8 @@ impl Engine {
         self.unwritten.soon();
     }
 
-    /// Forgets a machine because a person asked for it. Its alerts end, and its silence causes no alert. If it sends
-    /// another sample, it counts as a new machine.
+    /// Removes a machine from monitoring at a user's request. Its alerts end, and its missing samples cause
+    /// no alert. If the machine sends another sample, the engine treats it as a new machine.
     pub(super) fn forget_machine(&mut self, producer: &str, now_ms: u64) {
         info!(producer, "this machine was forgotten");
         let verdicts = self.parts.book.forget_machine(producer, now_ms);

@@ -25,8 +25,8 @@ const CONTAINERS_MAX: usize = 10_000;
 /// The maximum number of samples that are kept of a container's CPU or memory use: a minute, at one sample a second.
 const SAMPLES_MAX: usize = 60;
 
-/// The maximum number of lines, and of characters, that a message shows of a container's output. The web page shows all
-/// of it.
+/// The maximum number of lines and of characters of a container's output that are included in a message.
+/// The web page shows the whole output.
 const OUTPUT_LINES_MAX: usize = 3;
 const OUTPUT_CHARS_MAX: usize = 240;
 
@@ -106,7 +106,8 @@ impl Context {
             return;
         }
         let Some(recent) = self.recent(container) else { return };
-        // The clock of the machine that sent the event may be wrong, so its time is used only if the event was delayed.
+        // The event's own time is used only if the event was delayed. Otherwise the current time is used,
+        // because the sender's clock may be wrong.
         let at_ms = event.at_ms.filter(|_| event.waited).map_or(now_ms, |ms| ms.min(now_ms));
         let mut known = recent.event.take().unwrap_or_default();
         if at_ms.saturating_sub(known.at_ms) > EVENT_AGE_MS_MAX {
@@ -215,7 +216,8 @@ impl Context {
     }
 }
 
-/// Returns the last lines of a text, as many as fit into a message, joined into one.
+/// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a
+/// message.
 fn last_words(lines: &str) -> String {
     let mut kept = Vec::new();
     let mut chars = 0;

@@ -1,8 +1,8 @@
 //! Fallback: reports alerts by another channel when a channel does not deliver them.
 //!
-//! If a fallback channel reported that an alert fires, it also reports the end of the alert, even if the rule's own
-//! channel works again by then. Such a channel is a *stand-in*. The record of the alert names it, so that another
-//! consumer that takes over knows it.
+//! If a fallback channel reported that an alert fires, it also reports the end of the alert, even if the
+//! rule's own channel works again by then. Such a channel is a *stand-in*. The alert's record lists the
+//! stand-ins, so that they are still known after another consumer takes over.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,11 @@ use crate::rules::machine::TopicState;
 use crate::rules::{Channel, Kind, Rule};
 
 impl Engine {
-    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first remaining channel that
-    /// is set up and is not one of the rule's regular channels. If there is none, prints the alerts on the console,
-    /// unless the console is a regular channel of the rule. Messages with the same alerts and the same fallback
-    /// channels cause only one such report together. Returns the unique names (references) of the new messages.
+    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first remaining
+    /// channel that is set up and is not one of the rule's regular channels. If there is none, prints the
+    /// alerts on the console, unless the console is a regular channel of the rule. If several messages have
+    /// the same alerts and the same fallback channels, the alerts are reported only once. Returns the unique
+    /// names (references) of the new messages.
     pub(super) fn fall_back(&mut self, notice: &Notice, now_ms: u64) -> BTreeSet<String> {
         let mut instead = BTreeSet::new();
         if notice.fell_back {
@@ -76,9 +77,9 @@ impl Engine {
         (!known).then(|| self.enqueue(destination, alert, rest.to_vec(), now_ms + 1, now_ms))
     }
 
-    /// Returns whether an alert of an undelivered message must be reported by another channel. This is the case if the
-    /// alert still fires. It is also the case if the alert is over and no earlier message about it to the same
-    /// destination is pending.
+    /// Returns whether an alert of an undelivered message must be reported by another channel. A firing
+    /// alert must be reported if it still fires. The end of an alert must be reported unless an earlier
+    /// message about that alert still waits for the same destination.
     fn is_news(&self, notice: &Notice, alert: &Alert) -> bool {
         if alert.kind != Kind::Resolved {
             let topic = Topic::new(&alert.topic).ok();
@@ -93,9 +94,9 @@ impl Engine {
         })
     }
 
-    /// Returns whether a channel must report an alert in place of a channel that failed. The result is false only if
-    /// the channel has already reported the end of the alert. Remembers a channel that reports a firing alert, because
-    /// it must report the end as well.
+    /// Returns whether the fallback channel `channel` must report `alert`. It must do so unless `alert` is
+    /// an end that the channel has already reported. If the alert fires, the channel is remembered, because
+    /// it must later report the end as well.
     fn stands_in(&mut self, alert: &Alert, channel: Channel) -> bool {
         let stand_ins = &mut self.parts.memory.stand_ins;
         let known = stand_ins.iter_mut().find(|it| it.is_of(alert) && it.channel == channel);

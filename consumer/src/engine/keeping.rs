@@ -52,16 +52,16 @@ impl Engine {
         self.unwritten == Unwritten::AtOnce
     }
 
-    /// Writes the state file if the state has changed, then sends the messages to people and the records about alerts
-    /// that are due. Returns the records that may now be acknowledged to the broker.
+    /// Writes the state file if the state has changed. Then sends the due messages to people, and the alert
+    /// records to the broker. Returns the processed records that may now be acknowledged to the broker.
     pub fn commit(&mut self, now_ms: u64) -> Vec<Processed> {
         self.bring_forward(now_ms);
         self.leave_in_peace(now_ms);
         self.release(now_ms);
         self.commit_if(Unwritten::Soon, now_ms);
         self.tell(now_ms);
-        // Alerts that were printed on the console are now removed from the state, so the file is written again.
-        // Ordinary samples do not cause this second write.
+        // The file is written a second time if `tell` has printed alerts on the console, because printed alerts
+        // are removed from the state. Ordinary samples do not cause this second write.
         self.commit_if(Unwritten::AtOnce, now_ms);
         if self.complaints.contains(&Complaint::File) {
             return Vec::new();

@@ -44,16 +44,17 @@ use backlog::Backlog;
 use context::Context;
 use keeping::{Complaint, Unwritten};
 
-/// The value of the field `state` in a record under `consumers/{id}` which says that a user has removed that
-/// consumer from monitoring.
+/// The value of the field `state` that marks a consumer as removed from monitoring by a user. It appears
+/// in records under `consumers/{id}`.
 pub(crate) const FORGOTTEN: &str = "forgotten";
 
-/// The maximum number of topics whose broken payloads are counted. Each topic is reported once. The limit keeps made-up
-/// topics from filling the memory.
+/// The maximum number of topics for which invalid payloads are counted. One warning is logged for each
+/// such topic. The limit prevents a client from filling the memory by inventing topics.
 const BROKEN_TOPICS_MAX: usize = 10_000;
 
-/// The smallest jump of the system clock, in milliseconds, that counts as somebody setting the clock. Drift and its
-/// correction stay below one second between two checks, and hardly any duration in a rule is that short.
+/// The smallest jump of the system clock, in milliseconds, that the consumer treats as somebody setting
+/// the clock. Normal drift and its correction stay below one second between two checks. Smaller jumps
+/// can be ignored, because hardly any rule uses such a short duration.
 pub const CLOCK_SET_MS_MIN: u64 = 1_000;
 
 /// The state, the settings and the outputs of the rule engine.
@@ -68,9 +69,9 @@ pub struct Parts {
     pub dead: DeadLetters,
     /// The console output.
     pub console: Console,
-    /// The quiet hours, in which alerts wait, if there are any.
+    /// The quiet hours, if any are configured. Notifications wait during these hours.
     pub quiet: Option<Quiet>,
-    /// How long an alert waits for other alerts to the same destination, in milliseconds.
+    /// How long an alert waits to be grouped with other alerts for the same destination, in milliseconds.
     pub group_wait_ms: u64,
     /// The channels that are set up.
     pub outlets: Vec<Outlet>,
@@ -111,24 +112,25 @@ pub struct Engine {
     backlog: Backlog,
     units: HashMap<Topic, String>,
     broken: HashMap<Topic, u64>,
-    /// The newest processed record of each partition, among the records that arrived after those in `unrecorded`. The
-    /// records in `unrecorded` are acknowledged first.
+    /// The newest processed record of each partition, if it was processed after the records in `unrecorded`.
+    /// These records wait until those in `unrecorded` are acknowledged.
     unacknowledged: Newest,
-    /// Processed records that are saved in the state file but cannot be acknowledged yet (the newest of each
-    /// partition), with a sequence number. They are acknowledged once the broker has stored all alert records below
-    /// that sequence number. Only then may a consumer that takes over continue after the processed records.
+    /// A sequence number, and the newest processed record of each partition that is already saved in the
+    /// state file. These records are acknowledged only after the broker has stored all alert records below
+    /// the sequence number. Otherwise a consumer that takes over would skip the processed records without
+    /// finding their alerts.
     unrecorded: Option<(u64, Newest)>,
-    /// The ids of the messages that were handed to the task that sends them and are not finished.
+    /// The ids of the unfinished messages that were handed to a sending task.
     handed: HashSet<u64>,
     /// The ids of the messages that an earlier run, or another consumer of this name, may already have sent.
     doubtful: HashSet<u64>,
-    /// The sequence number of the last record about an alert that was handed to the task that stores these records at
-    /// the broker.
+    /// The sequence number of the last alert record that was handed to the background task. That task stores
+    /// the records at the broker.
     announced: u64,
     /// Whether notifications are held back, because another consumer with the same id may be active.
     waits: bool,
-    /// The time since when the consumer has been able to receive samples; `None` while no broker is connected. If a
-    /// topic was silent before that time, this causes no alert.
+    /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
+    /// Samples that were missing before that time cause no alert.
     watching_since_ms: Option<u64>,
     unwritten: Unwritten,
     /// Whether no samples are judged at present, because too many records about alerts wait for the broker.
@@ -213,7 +215,7 @@ impl Engine {
             // The sample is ignored, because it was measured under a name that its container no longer has.
             (Ok(_), Some(About::Sample(container, _))) if self.names.is_left(&container) => {}
             // A delayed sample is ignored if a user has removed its machine from monitoring. The sample may be older
-            // than the record of that removal, which is in another partition.
+            // than the removal even though it arrives later, because the two records are in different partitions.
             (Ok(sample), Some(About::Sample(container, _)))
                 if sample.waited && self.forgotten.contains(&container.producer) => {}
             (Ok(sample), Some(About::Info(container))) => {
@@ -267,8 +269,8 @@ impl Engine {
         self.unwritten.soon();
     }
 
-    /// Sets the time since when the consumer has been able to receive samples; `None` if no broker is connected. If a
-    /// topic was silent before that time, this causes no alert.
+    /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected.
+    /// Samples that were missing before that time cause no alert.
     pub fn watch(&mut self, since_ms: Option<u64>) {
         self.watching_since_ms = since_ms;
     }
@@ -305,7 +307,8 @@ impl Engine {
             Event::Delivered { id, arrived } => {
                 self.handed.remove(&id);
                 let known = self.parts.memory.notices.iter().find(|notice| notice.id == id);
-                // If the delivery service accepted the message earlier, the status `sent` is recorded already.
+                // The status `sent` is not recorded twice. It was already recorded if the delivery service returned an
+                // id (`sid`) for the message.
                 if arrived || known.is_some_and(|notice| notice.sid.is_none()) {
                     let status = if arrived { "delivered" } else { "sent" };
                     self.report(id, status, json!({}), now_ms);
@@ -328,8 +331,8 @@ impl Engine {
         }
     }
 
-    /// Removes the records about alerts up to `sequence` from those that wait for the broker, because the broker has
-    /// answered them.
+    /// Removes the alert records with sequence numbers up to `sequence` from the waiting list. It is called
+    /// when the broker has answered these records.
     pub fn on_announced(&mut self, sequence: u64) {
         let waiting = &mut self.parts.memory.announcements;
         while waiting.front().is_some_and(|first| first.sequence <= sequence) {
@@ -340,14 +343,15 @@ impl Engine {
         self.unwritten.soon();
     }
 
-    /// Returns whether no more samples may be judged for now, because too many records about alerts wait for a broker.
-    /// Every change of an alert must be recorded, and the broker keeps the samples that are not judged yet.
+    /// Returns whether the consumer must pause judging samples, because too many alert records wait for a
+    /// broker. The records cannot be dropped, because every change of an alert must be recorded. The pause
+    /// loses no samples, because the broker keeps them.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full
     }
 
-    /// Returns whether a message is due that was not handed to its sending task yet.
+    /// Returns whether any due message has not been handed to its sending task yet.
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
         let waits = |id: &u64| !self.handed.contains(id);
@@ -387,9 +391,9 @@ impl Engine {
                 self.follow_all(&verdicts, now_ms);
             }
         }
-        // If one part of a machine (such as a container) sends no more samples while other parts still do, that part
-        // has stopped. Only samples that arrive without delay can show this. While the consumer catches up on stored
-        // records, one topic may be far ahead of another.
+        // If one part of a machine (such as a container) sends no more samples while other parts still do, that
+        // part has stopped. Delayed samples are not used for this check, because one topic may be far ahead of
+        // another while the consumer catches up on stored records.
         if !sample.waited {
             let verdicts = self.parts.book.end_stopped(topic, now_ms);
             self.follow_all(&verdicts, now_ms);

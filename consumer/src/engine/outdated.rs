@@ -1,13 +1,15 @@
 //! Updates the state of a consumer that becomes active again after another consumer of the same name was active.
 //!
-//! The other consumer continued from the records in the log, so the log decides which messages are still sent. If a
-//! message is not in the log, the other consumer did not know of it. But that consumer has judged the same samples
-//! again, and has sent a message of its own if one was needed. A message that the log shows as sent is finished. Only a
-//! message that the log shows as pending is still sent.
+//! The other consumer continued from the records in the log, so the log decides which of this consumer's
+//! unsent messages are still needed. A message is sent only if the log shows it as pending. A message
+//! that the log shows as sent is dropped. A message that is not in the log is dropped too: the other
+//! consumer did not know of it, but judged the same samples again and sent its own message if one was
+//! needed.
 //!
-//! The records about alerts and messages that still wait for the broker (announcements) have consecutive sequence
-//! numbers, and the task that sends them (`notify::announce`) accepts no gap. So none of them is dropped. Each is sent
-//! with the current state of its alert or message.
+//! Records about alerts and about messages may also still wait for the broker (announcements). None of
+//! these records is dropped, because their sequence numbers are consecutive, and the task that sends
+//! them (`notify::announce`) accepts no gap. Instead, each is updated with the current state of its
+//! alert or message.
 
 use std::collections::HashMap;
 

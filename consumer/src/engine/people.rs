@@ -5,8 +5,9 @@
 //! change again with each sample, as long as the state lasts. A message is sent once the mute or the quiet hours have
 //! ended. Reminders are withheld in the same way.
 //!
-//! If no more samples will come, because the container or the rule is gone, a message about the end of the alert is
-//! stored and waits. It is sent earlier if the mute is removed.
+//! No more samples will come if the container or the rule was removed. In that case, the message about
+//! the end of the alert is stored, and waits until the mute or the quiet hours end. It is sent earlier
+//! if a user removes the mute.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -101,7 +102,8 @@ impl Engine {
                 Some(touched)
             }
             Action::Unmute { rule, pattern } => {
-                // A mute that applies to this alert may apply to other topics too. It is removed as a whole.
+                // If the pattern is a single topic, every mute that applies to its alert is removed completely, even if
+                // that mute applies to other topics too.
                 let covers = |mute: &Mute| {
                     pattern.as_literal().is_some_and(|topic| mute.covers(&rule, topic))
                 };
@@ -177,7 +179,7 @@ impl Engine {
         }
     }
 
-    /// Returns the time until which no messages about an alert are sent, because of a mute or quiet hours.
+    /// Returns the time until which a mute or the quiet hours hold back the messages about an alert.
     pub(super) fn withheld_until_ms(
         &self,
         people: &People,

@@ -64,8 +64,8 @@ impl Engine {
     }
 }
 
-/// Combines the rules of the file with the added ones. An added rule replaces a rule of the same name, as a rule of the
-/// file replaces a built-in one.
+/// Combines the rules of the file with the rules that users added. An added rule replaces a rule of the
+/// same name, just as a rule in the file replaces a built-in rule of the same name.
 pub(super) fn together(of_file: &[Rule], added: &[Added]) -> Vec<Rule> {
     let added: Vec<_> = added.iter().filter_map(|added| added.read().ok()).collect();
     let is_replaced = |rule: &&Rule| added.iter().any(|added| added.name == rule.name);

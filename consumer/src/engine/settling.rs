@@ -17,8 +17,9 @@ use crate::alerts::{Alert, Destination, Notice};
 use crate::rules::Kind;
 
 impl Engine {
-    /// Looks for a waiting message that goes to this recipient and already contains the alert, and updates it with the
-    /// change. Returns the unique name (reference) of that message, or `None` if there is no such message.
+    /// Applies a change of an alert to a waiting message. The message must go to the given recipient and
+    /// already contain the alert. Returns the unique name (reference) of that message, or `None` if there is
+    /// no such message.
     pub(super) fn tell_by_waiting(
         &mut self,
         destination: &Destination,
@@ -122,8 +123,8 @@ impl Engine {
         self.enqueue(destination, alert, fallback, due_ms, now_ms);
     }
 
-    /// Marks a change as not sent to people, so that the next sample reports it again. Also records this at the broker,
-    /// for a consumer that takes over.
+    /// Marks a change as not sent to people, so that the next sample reports it again. The mark is also
+    /// stored at the broker, so that it is known if another consumer takes over.
     fn withhold(&mut self, alert: &Alert, now_ms: u64) {
         let (Ok(topic), Ok(pattern)) = (Topic::new(&alert.topic), Pattern::new(&alert.topic))
         else {

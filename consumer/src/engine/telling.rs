@@ -24,7 +24,7 @@ use crate::notify::message::mark;
 use crate::notify::sender::Order;
 use crate::rules::{Audience, Channel, Condition, Kind, NAMESAKES, Rule, Verdict};
 
-/// The reason and the advice in an alert about several producers of the same name.
+/// The explanation and advice that are added to an alert when several producers use the same name.
 const SHARED: &str = "another producer sends under the same name, so their numbers mix: start one of them with another --id";
 
 impl Engine {
@@ -77,8 +77,8 @@ impl Engine {
         if is_unheard {
             self.withdraw(&alert, now_ms);
         }
-        // If people are notified of a change only after a delay, the change is stored at the broker a second time. A
-        // consumer that takes over then knows that people were notified.
+        // If the notification of a change was delayed, the change is stored at the broker again when people are
+        // finally notified. A consumer that takes over then knows that the notification is done.
         if (change.audience != Audience::Telephone || loud) && alert.kind != Kind::Reminder {
             self.announce(&alert, now_ms);
         }
@@ -271,8 +271,8 @@ impl Engine {
         outlets.find(|outlet| outlet.destinations.contains(destination)).or(first)
     }
 
-    /// Passes the due messages (see `release`) and the alert records for the broker to the tasks that send them. Each
-    /// is passed only once. Messages for the console are printed directly.
+    /// Passes the due messages (see `release`) and the alert records to their sending tasks. Each message or
+    /// record is passed only once. Messages for the console are printed directly.
     pub(super) fn tell(&mut self, now_ms: u64) {
         if self.waits {
             return;

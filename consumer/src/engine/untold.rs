@@ -1,11 +1,11 @@
 //! Restores messages that an earlier consumer of this name may not have sent.
 //!
-//! These messages are in the state file of that consumer, which is on another machine or lost, but the records in the
-//! log show them as well. The newest record of an alert lists the unique names (references) of the messages about it
-//! (`messages`), and the records of each message give its status. A message with no status other than `queued` or
-//! `delayed` is created again under its old number and reference. With the reference, the delivery service can be asked
-//! whether it has the message, or the receiver recognizes a repeated message. The message describes the current state
-//! of the alert.
+//! The state file of that consumer is lost or on another machine, so the messages are restored from the
+//! records in the log. The newest record of an alert lists the unique names (references) of its messages
+//! in the field `messages`. The records of each message give its status. If a message never got beyond
+//! the status `queued` or `delayed`, it is created again with its old id and reference. The reference is
+//! used to ask the delivery service whether it has the message, and lets a receiver recognize a repeat.
+//! The restored message describes the current state of the alert.
 //!
 //! Limits: if several messages about one alert wait for the same recipient, only the last is sent.
 
@@ -99,8 +99,8 @@ impl Messages {
 }
 
 impl Engine {
-    /// Copies the messages that the previously active consumer had not sent yet into this consumer's state. Returns the
-    /// number of these messages.
+    /// Adds the unsent messages of the previously active consumer to this consumer's state. Returns the
+    /// number of added messages.
     pub(super) fn take_over(
         &mut self,
         messages: &Messages,
@@ -118,8 +118,8 @@ impl Engine {
             let withheld_ms = self.withheld_until_ms(&people, alert.severity, now_ms);
             let rule = self.parts.book.rule(&alert.rule, &topic).cloned();
             let Some(last) = messages.last(references) else {
-                // People were to be notified of the alert, but there is no record of a message, so a new one is
-                // created.
+                // People must be notified of the alert, but the log has no record of a message about it. So a new
+                // message is created.
                 if let Some(rule) = rule {
                     self.notify_people(&rule, &alert, withheld_ms.unwrap_or(now_ms), now_ms);
                 }
@@ -152,7 +152,8 @@ impl Engine {
         for (reference, notice) in again {
             let own = memory.notices.iter().find(|own| own.id == notice.id);
             if own.is_some_and(|own| own.reference(&memory.consumer) == reference) {
-                // The message is still in this consumer's own state, from the time before the other consumer took over.
+                // The message is not added again, because this consumer still has it from before the other consumer
+                // took over.
                 continue;
             }
             let id = if own.is_some() { memory.notify(notice) } else { memory.restore(notice) };

@@ -6,9 +6,9 @@
 //! removed from the state file before a crash is sent again under its old sequence number, and the broker stores it
 //! once.
 //!
-//! Many records are in flight at once, because thousands of alerts may fire together. Only one record of each topic is
-//! in flight, because a broker that is busy for a moment may store a later record first. The records are reported as
-//! done in the order of their sequence numbers.
+//! Many records are in flight at once, because thousands of alerts may fire together. But each topic has
+//! only one record in flight, because a briefly overloaded broker could store two records in the wrong
+//! order. The records are reported as done in the order of their sequence numbers.
 
 use std::collections::HashSet;
 

@@ -1,10 +1,11 @@
 //! The services that deliver messages: Twilio, a webhook, a mail server. The task that sends messages uses all of them
 //! in the same way.
 //!
-//! Only the client of a service interprets the answers of that service. The result is a [`Found`] or a [`Failure`].
-//! Only Twilio can be asked whether it has a message and whether it delivered the message. The other services may get a
-//! message twice if it is unknown whether they accepted it. Each message carries its reference (`Idempotency-Key`,
-//! `Message-ID`), which is the same in every attempt, so that the receiver can recognize a repeated message.
+//! Each service has its own client, which converts the answers of the service to a [`Found`] or a
+//! [`Failure`]. Only Twilio can be asked whether it has a message and whether it delivered the message.
+//! The other services may get a message twice if it is unknown whether they accepted it. Each message
+//! carries its reference (`Idempotency-Key`, `Message-ID`), which is the same in every attempt, so that
+//! the receiver can recognize a repeated message.
 
 use super::email::Email;
 use super::figures::moment;
@@ -81,7 +82,8 @@ impl Carrier {
         matches!(self, Self::Twilio(_))
     }
 
-    /// Returns whether a template is set up, which WhatsApp requires for recipients who have not written for 24 hours.
+    /// Returns whether a message template is set up. WhatsApp requires a template if the recipient has sent
+    /// no message in the last 24 hours.
     #[must_use]
     pub fn has_template(&self) -> bool {
         matches!(self, Self::Twilio(twilio) if twilio.settings().content_sid.is_some())

@@ -28,7 +28,8 @@ pub enum Output {
     Json,
 }
 
-/// The maximum number of characters that are shown of an untrusted text, such as a field of a payload.
+/// The maximum number of characters that are printed from an untrusted text, such as a field of a
+/// payload.
 const SHOWN_CHARS_MAX: usize = 80;
 
 const DIM: Style = Style::new().dimmed();

@@ -5,7 +5,8 @@
 //! AKLight's producers write have descriptions of their own (MONITORING.md lists them). Any other field is described by
 //! its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in percent.
 
-/// The known fields, each with its description and its unit as [`super::figures::number`] reads it.
+/// The known fields, each with its description and its unit. The units are written in the form that
+/// [`super::figures::number`] expects.
 const KNOWN: [(&str, &str, &str); 31] = [
     ("bytes", "used memory", "bytes"),
     ("containers", "number of containers", ""),
@@ -62,7 +63,8 @@ pub fn meaning(field: &str) -> (String, &'static str) {
     (name.replace('_', " "), unit)
 }
 
-/// Describes that a field is, or is not, equal to a word or a number: `failed`, `not healthy`, `exit code 137`.
+/// Returns the words for a comparison of a field with `expected`, such as `failed`, `not healthy` or
+/// `exit code 137`. `same` says whether the field is equal to `expected`.
 #[must_use]
 pub fn equality(field: &str, same: bool, expected: &str) -> String {
     let not = |is: bool| if is { "" } else { "not " };

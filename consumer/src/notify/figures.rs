@@ -3,7 +3,7 @@
 use aklight_common::text::{one_line, shorten};
 use jiff::Timestamp;
 
-/// Formats a time so that people and programs can read it.
+/// Formats a time in RFC 3339, to the second, which both people and programs can read.
 #[must_use]
 pub fn moment(ms: u64) -> String {
     let ms = i64::try_from(ms).unwrap_or(i64::MAX);

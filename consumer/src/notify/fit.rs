@@ -1,7 +1,9 @@
-//! Shortens texts to the limit of a service: leaves out whole parts and gives their number.
+//! Shortens texts to the length limit of a delivery service. Whole parts are left out, and the text says
+//! how many.
 //!
-//! A message that is cut at its limit ends inside a word and does not show that something is missing. So the limit is
-//! applied while the text is put together, in the unit in which the service counts ([`Count`]).
+//! If a finished message were simply cut at the limit, it would end inside a word and would not show
+//! that something is missing. So the limit is applied while the text is assembled. The length is
+//! measured in the unit that the service uses ([`Count`]).
 
 use aklight_common::text::shorten;
 

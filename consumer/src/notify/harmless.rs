@@ -1,4 +1,4 @@
-//! Makes texts from outside safe to show in a chat: they notify nobody and contain no links.
+//! Makes untrusted text safe to show in a chat, so that it cannot mention users or contain links.
 //!
 //! Everybody who may send records can choose topics and units, and chats give some texts a special meaning.
 //! `<!channel>` and `@everyone` notify all members, and `<https://…|click here>` hides where a link leads. [`chat`]
@@ -9,7 +9,8 @@
 /// a link.
 const BREAK: char = '\u{200b}';
 
-/// Returns a text without mentions and links, for any chat. A text that was already converted does not change.
+/// Disables the mentions and links in a text, for any chat service. Converting a text a second time does
+/// not change it.
 #[must_use]
 pub fn chat(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
@@ -54,8 +55,8 @@ pub fn discord(text: &str) -> String {
     out
 }
 
-/// Prepares a text for WhatsApp, which has no escape character. A symbol that would begin bold, italic or similar text
-/// is separated from its word.
+/// Prepares a text for WhatsApp, which has no escape character. Instead, an invisible character is
+/// inserted after each symbol that would start bold, italic or similar formatting.
 #[must_use]
 pub fn whatsapp(text: &str) -> String {
     let mut out = String::with_capacity(text.len());

@@ -1,5 +1,5 @@
-//! The HTTP functions that the clients of several delivery services share, and the explanation of TLS errors for all of
-//! them.
+//! HTTP functions that the clients of several delivery services share. This module also explains TLS
+//! errors for all delivery services.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 
 use super::sender::Patience;
 
-/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the next request is
-/// made earlier than it asks, because an alert that is an hour old is of no use.
+/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the
+/// sender waits only for this maximum, because an alert that is an hour old is of no use.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
-/// The maximum length of an answer in bytes. Twilio's list of 200 messages with texts of 1,600 characters takes a
-/// quarter of this length.
+/// The maximum length of an HTTP response, in bytes. This is four times the size of Twilio's response
+/// when it lists 200 messages of 1,600 characters each.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
 /// The advice for a machine without root certificates.
@@ -31,8 +31,8 @@ pub(super) fn client(patience: &Patience) -> Result<reqwest::Client, reqwest::Er
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
 /// An untrusted certificate is not a temporary error.
 pub(super) fn distrusted(who: &str, cause: &str) -> Option<String> {
-    // The error is recognized by the text of rustls, because neither lettre nor reqwest passes on the error types of
-    // rustls.
+    // The error is recognized by the message text that rustls produces, because neither lettre nor reqwest
+    // exposes the error types of rustls.
     let (_, why) = cause.split_once("invalid peer certificate: ")?;
     Some(format!(
         "{who} shows a certificate that is not trusted ({why}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as MONITORING.md describes"

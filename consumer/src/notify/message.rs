@@ -1,7 +1,7 @@
 //! Writes the text of alerts for each channel. All functions are pure.
 //!
-//! Invariant: [`what`], [`line()`] and [`title`] are one line each, whatever the topic, the unit or a label contains.
-//! So the sender of a record cannot add a line that looks like a line of AKLight.
+//! Invariant: [`what`], [`line()`] and [`title`] are one line each, whatever the topic, the unit or a
+//! label contains. So the sender of a record cannot forge a line of AKLight's output.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -89,12 +89,13 @@ pub fn variables(notice: &Notice, reference: &str) -> String {
     .to_string()
 }
 
-/// The maximum number of characters of a title. Outlook and Exchange accept 255 in a subject, and a telephone shows
-/// fewer.
+/// The maximum number of characters of a title. It is below the 255 characters that Outlook and Exchange
+/// accept in a subject. A phone shows even fewer characters.
 const TITLE_CHARS_MAX: usize = 200;
 
-/// Summarizes a message in one line, for example as the subject of an e-mail: `FIRING (critical): web on nas stopped
-/// with exit code 7`. Alerts that are over are counted separately if others still fire.
+/// Summarizes a message in one line, for example as the subject of an e-mail: `FIRING (critical): web on
+/// nas stopped with exit code 7`. If the message has both firing and resolved alerts, the title
+/// describes the firing ones and gives only the number of the resolved ones.
 #[must_use]
 pub fn title(notice: &Notice) -> String {
     if notice.alert.is_test() {

@@ -1,4 +1,5 @@
-//! Tells people and programs about alerts: by console, WhatsApp, webhook and e-mail, and by records for subscribers.
+//! Notifies people and programs of alerts. People are notified on the console, or by WhatsApp, webhook
+//! or e-mail. Programs can subscribe to the records about alerts.
 //!
 //! [`message`] writes the texts. [`about`] describes topics, [`fields`] describes the fields of payloads, and [`fit`]
 //! and [`harmless`] adapt the texts to a service. [`console`] prints them. For each other channel, a [`sender`] hands

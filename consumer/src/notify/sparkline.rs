@@ -1,13 +1,15 @@
 //! Draws a series of values as a line of text: `▁▂▃▅▇`.
 
-/// The steps, from the lowest to the highest.
+/// The characters that represent values, from the lowest value to the highest.
 const STEPS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// The maximum number of characters of a drawn line. It must fit next to a sentence on a telephone.
+/// The maximum number of characters in a sparkline. The line must fit next to a sentence on a phone's
+/// screen.
 const WIDTH_MAX: usize = 20;
 
-/// Draws a series on a scale from 0 to `top`, or to the highest value of the series if that is higher. The newest value
-/// is the last. In a long series, a character stands for the highest of several values.
+/// Draws a series of values as a line of characters, with the newest value last. The scale goes from 0
+/// to `top`, unless the series has a higher value, which then becomes the top of the scale. In a long
+/// series, each character shows the highest of several consecutive values.
 #[must_use]
 pub fn sparkline(values: &[f64], top: f64) -> String {
     let chunk = values.len().div_ceil(WIDTH_MAX).max(1);

@@ -1,15 +1,15 @@
-//! Keeps the state of every topic under every rule that matches it.
+//! Keeps one state for each pair of a topic and a rule that matches the topic.
 //!
 //! A topic is matched against the rules once, when it is first seen. After that, a sample costs one look-up and one
 //! step of each of the topic's state machines. When the rules are replaced, rules that keep their names keep their
 //! state.
 //!
 //! Containers may define their own rules in labels ([`super::labels`]). These rules are added when the record that
-//! describes the container arrives (`info/docker/…`), and removed with the container. An alert ends with a reason when
-//! its rule or its container is removed.
+//! describes the container arrives (`info/docker/…`), and removed with the container. When a rule or a container is
+//! removed, its alerts end, and the removal is given as the reason.
 //!
-//! Limits: [`TOPICS_MAX`] topics; records of further topics are not judged, which is reported once. [`CONTAINERS_MAX`]
-//! containers with labels.
+//! At most [`TOPICS_MAX`] topics are judged. Records of further topics are not judged, and this is reported once.
+//! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
 mod stopped;
 
@@ -26,15 +26,16 @@ use super::namesakes::Namesakes;
 use super::{Condition, Container, Rule, Severity};
 use crate::sample::Sample;
 
-/// The maximum number of topics that are judged. Each takes a few hundred bytes for each of its rules, which makes some
-/// tens of megabytes in all. A monitored fleet has thousands of topics.
+/// The maximum number of topics that are judged. A topic needs a few hundred bytes of memory for each of
+/// its rules, so the maximum needs some tens of megabytes. For comparison, a monitored fleet has
+/// thousands of topics.
 pub const TOPICS_MAX: usize = 100_000;
 
 /// The maximum number of containers whose labels define rules. Each container has nine topics.
 pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
-/// The prefixes of topics that consumers and people write. They are not judged, because alerts about alerts would never
-/// end.
+/// The prefixes of the topics that consumers and people write to. Rules do not judge these topics,
+/// because an alert about an alert would cause an endless chain of alerts.
 const OWN_TOPICS: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
 /// The reason why an alert ends when its container is removed.
@@ -85,7 +86,8 @@ pub struct Book {
     containers: BTreeMap<Container, Known>,
     topics: BTreeMap<Topic, Vec<(Arc<Rule>, TopicState)>>,
     namesakes: Namesakes,
-    /// The states of topics under rules that were removed. The next call of `tick` ends these states.
+    /// The states whose rules were removed, each with its topic and its rule. The next call of `tick` ends
+    /// these states.
     gone: Vec<(Topic, Arc<Rule>, TopicState)>,
 }
 
@@ -144,8 +146,8 @@ impl Book {
         Judged::Changes(verdicts)
     }
 
-    /// Checks every topic for changes that need no new sample, such as missing samples. Also ends the states under
-    /// rules that were removed.
+    /// Checks every topic for changes that need no new sample, such as missing samples. Also ends the states
+    /// whose rules were removed.
     pub fn tick(&mut self, now_ms: u64, watching_since_ms: u64) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         for (topic, rule, state) in std::mem::take(&mut self.gone) {
@@ -163,8 +165,8 @@ impl Book {
         verdicts
     }
 
-    /// Sets the labels of a container. Returns the alerts that end because of the change, and a sentence for each
-    /// mistake in new labels.
+    /// Sets the labels of a container. Returns two lists: the alerts that end because of the change, and an
+    /// error message for each mistake in new labels.
     pub fn label(&mut self, labels: Labels, now_ms: u64) -> (Vec<Verdict>, Vec<String>) {
         let Labels { container, labels } = labels;
         let known = self.containers.get(&container);
@@ -214,8 +216,8 @@ impl Book {
         self.end_all(&topics.cloned().collect::<Vec<_>>(), FORGOTTEN, now_ms)
     }
 
-    /// Removes a consumer that people no longer want to watch, so that the absence of its reports is no longer a
-    /// problem. Returns the alerts that end because of that.
+    /// Removes a consumer that people no longer want to watch, so that its missing reports cause no alert.
+    /// Returns the alerts that end because of the removal.
     pub fn forget_consumer(&mut self, topic: &Topic, now_ms: u64) -> Vec<Verdict> {
         self.end_all(std::slice::from_ref(topic), CONSUMER_FORGOTTEN, now_ms)
     }
@@ -272,8 +274,8 @@ impl Book {
         verdicts
     }
 
-    /// Notes that no message was sent about a change of an alert, because of a mute, for example. The message is sent
-    /// as soon as messages are allowed again, unless the alert has changed back by then.
+    /// Records that the message about a change of an alert was held back, for example by a mute. The message
+    /// is sent as soon as messages are allowed again, unless the alert has changed back by then.
     pub fn withhold(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.told = !state.is_firing();
@@ -367,8 +369,9 @@ impl Book {
         }
     }
 
-    /// Notes that a topic is in use, because another consumer received samples of it. They are measured every
-    /// `interval_ms`. Rules that fire when samples are missing count the time from now on.
+    /// Records that a topic is in use, because another consumer has received samples of it. `interval_ms` is
+    /// the topic's sampling interval. Rules that fire on missing samples start to count the silence at
+    /// `now_ms`.
     pub fn hear(&mut self, topic: &Topic, interval_ms: u64, now_ms: u64) {
         if self.topics.len() >= TOPICS_MAX {
             return;
@@ -414,10 +417,10 @@ impl Book {
         self.topics.keys().filter(|topic| container.owns(topic)).cloned().collect()
     }
 
-    /// Returns the rules that apply to a topic, each with a new state. These are the general rules (those that are not
-    /// defined in labels) and the rules in the container's labels. If a label is about the same thing as a general
-    /// rule, such as memory use, the general rule is left out. The labels may also change the severity and the channels
-    /// of the remaining general rules.
+    /// Returns the rules that apply to a topic, each with a new state. The result has the rules from the
+    /// container's labels and the general rules, which are all rules that do not come from labels. A general
+    /// rule is left out if a label covers the same aspect, such as memory use. The labels may also change
+    /// the severity and the channels of the remaining general rules.
     fn fresh(&self, topic: &Topic) -> Vec<(Arc<Rule>, TopicState)> {
         if OWN_TOPICS.iter().any(|own| topic.as_str().starts_with(own)) {
             return Vec::new();
@@ -446,8 +449,8 @@ fn is_silence(rule: &Rule) -> bool {
     matches!(rule.condition, Condition::Absent { .. })
 }
 
-/// Ends the state of a topic under a rule without notifying anybody. Either the topic continues under another name, or
-/// its rule was removed and it is unknown whether the problem persists.
+/// Ends the state of a topic under a rule without notifying anybody. This is used in two cases in which
+/// the problem may persist: the topic continues under another name, or its rule was removed.
 fn end_unheard(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Change> {
     let change = end(state, reason, now_ms)?;
     Some(Change { kind: Kind::Lapsed, audience: Audience::Quiet, ..change })

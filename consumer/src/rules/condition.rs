@@ -1,10 +1,10 @@
-//! The conditions of rules: a number beyond a limit, a word that is or is not the value, a counter that grows too fast,
-//! or missing samples.
+//! The conditions of rules. A rule can fire when a number is beyond a limit, when a field equals or differs from a
+//! word, when a counter grows too fast, or when samples are missing.
 //!
 //! Numbers are compared by a [`Threshold`]. Words are the texts and booleans of a payload (`health`, `oom_killed`),
 //! which only `==` and `!=` can compare. Two numbers are computed from many samples: the growth of a counter within a
-//! window ([`Growth`]), and the mean of a window ([`Mean`]), so that a load which drops for a second still counts as a
-//! load.
+//! window ([`Growth`]), and the mean of a window ([`Mean`]). With the mean, a rule detects a high load even if the
+//! load drops for a second.
 //!
 //! Invariant: `fire` and `clear` of a condition compare the same kind of value, and never hold at the same time.
 //! Conditions over several topics are not supported.
@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::threshold::{Comparison, Threshold};
 use crate::sample::Sample;
 
-/// The maximum number of increases of a counter that are stored. A container that restarts every second would cause six
-/// hundred increases in ten minutes, and no rule needs to distinguish them.
+/// The maximum number of increases that are stored for a counter. Older increases are merged. A
+/// container that restarts every second would cause six hundred increases in ten minutes, and no rule
+/// needs each of them separately.
 const STEPS_MAX: usize = 64;
 
 /// The condition under which a rule fires.
@@ -46,11 +47,13 @@ pub struct Measured {
     pub for_ms: u64,
     /// How long `clear` must hold before the alert ends, in milliseconds.
     pub clear_for_ms: u64,
-    /// If set, the rule compares the growth or the mean within a time window, and not the value of each single sample.
+    /// If set, the rule compares the growth or the mean within this time window, instead of the value of
+    /// each sample.
     pub window: Option<Window>,
 }
 
-/// A value that is computed from the samples of a time window, whose length is in milliseconds.
+/// A value that is computed from the samples of a time window. Each variant holds the length of the
+/// window in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Window {
     /// The growth of a counter within this duration.
@@ -94,7 +97,7 @@ impl Test {
         }
     }
 
-    /// Returns the test that holds for exactly the values for which this test does not hold.
+    /// Returns the negation of this test.
     #[must_use]
     pub fn opposite(&self) -> Self {
         match self {
@@ -103,7 +106,8 @@ impl Test {
         }
     }
 
-    /// Returns a value for which both tests hold, as a text for people, or `None` if there is no such value.
+    /// Finds a value for which both `self` and `other` hold. Returns the value as text for a message, or
+    /// `None` if there is no such value.
     #[must_use]
     pub fn meets(&self, other: &Self) -> Option<String> {
         match (self, other) {
@@ -164,7 +168,8 @@ impl FromStr for Test {
     }
 }
 
-/// Whether a text is a word. A word begins with a letter; any other text was meant to be a number.
+/// Whether a text is a word, which means that it begins with a letter. Any other text is assumed to be
+/// meant as a number.
 fn is_word(text: &str) -> bool {
     text.starts_with(|c: char| c.is_alphabetic())
         && text.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.'))
@@ -212,8 +217,8 @@ impl Growth {
             && value > last
         {
             if self.steps.len() == STEPS_MAX {
-                // The two oldest increases are merged and get the time of the later one, so that no growth is dropped
-                // too early.
+                // The list is full, so the two oldest increases are merged. The sum gets the time of the later
+                // increase, so that no growth leaves the window too early.
                 let (_, by) = self.steps.remove(0);
                 self.steps[0].1 += by;
             }
@@ -224,7 +229,7 @@ impl Growth {
         self.steps.iter().map(|(_, by)| by).sum()
     }
 
-    /// Adjusts the stored times after the clock of the machine that measures was changed by `by_ms`.
+    /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.
     pub fn clock_set(&mut self, by_ms: i64) {
         for (step_ms, _) in &mut self.steps {
             *step_ms = step_ms.saturating_add_signed(by_ms);
@@ -241,10 +246,11 @@ impl Growth {
 /// The number of parts into which the time window of a mean is divided. The window moves by one part at a time.
 const PARTS: u64 = 30;
 
-/// The mean of the samples of a window. It is known only after samples have arrived for the whole window, so that a
-/// short peak after a start does not count as an average.
+/// The mean of the samples in a time window. The mean is unknown until samples cover the whole window,
+/// so that a short peak after a start is not mistaken for the average.
 ///
-/// Invariant: the parts into which the window is divided are in the order of time, and there are at most `PARTS` + 1.
+/// Invariant: the window is divided into parts, which are stored in time order. At most `PARTS` + 1
+/// parts are stored.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Mean {
     began_ms: u64,
@@ -279,7 +285,7 @@ impl Mean {
         (at_ms.saturating_sub(self.began_ms) >= window_ms).then(|| sum / count)
     }
 
-    /// Adjusts the stored times after the clock of the machine that measures was changed by `by_ms`.
+    /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.
     pub fn clock_set(&mut self, by_ms: i64) {
         self.began_ms = self.began_ms.saturating_add_signed(by_ms);
         for part in &mut self.parts {

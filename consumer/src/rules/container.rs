@@ -15,7 +15,8 @@ const INFO: &str = "info/docker/";
 const EVENTS: &str = "events/docker/";
 const CONSUMERS: &str = "consumers/";
 
-/// A container on a producer's machine. Both names are parts of topics, between two slashes.
+/// A container on a producer's machine. Each of the two names appears in topic names as one level, which
+/// is the text between two slashes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Container {
     /// The name of the producer that watches the container.
@@ -40,8 +41,8 @@ pub enum About<'a> {
 }
 
 impl<'a> About<'a> {
-    /// Finds out what the records of a topic are about. Returns `None` if no variant describes them, as for the samples
-    /// that a machine sends about itself.
+    /// Finds out what the records of a topic are about. Returns `None` if no variant of this enum applies,
+    /// for example for the samples that a machine sends about itself.
     #[must_use]
     pub fn of(topic: &'a Topic) -> Option<Self> {
         let text = topic.as_str();
@@ -87,10 +88,11 @@ pub fn source(topic: &Topic) -> &str {
     }
 }
 
-/// Returns the prefix of the topics that may stop receiving samples while `topic` still receives them, or `None` if
-/// there are no such topics. For the topic `state` of a container, the prefix covers the container's other metrics,
-/// because a stopped container reports only `state` and `restarts`. For the topic `disk` of a machine, the prefix
-/// covers its file systems, because an unmounted file system is no longer measured.
+/// Returns the prefix of the topics that may fall silent while `topic` still receives samples, or `None`
+/// if there are no such topics. For a container's topic `state`, the prefix covers the container's other
+/// metrics, because a stopped container reports only `state` and `restarts`. For a machine's topic
+/// `disk`, the prefix covers the machine's file systems, because an unmounted file system is no longer
+/// measured.
 #[must_use]
 pub fn parts(topic: &Topic) -> Option<String> {
     if let Some(about) = About::of(topic) {
@@ -144,8 +146,8 @@ impl Container {
         Topic::new(&to.topic_of(metric)).ok()
     }
 
-    /// Returns `pattern` with the name of the container `before` replaced by the name of `self`. Returns `None` if the
-    /// pattern does not contain the name of `before`.
+    /// Replaces the container name `before` in `pattern` with the name of `self`, and returns the new
+    /// pattern. Returns `None` if the pattern does not contain the name `before`.
     #[must_use]
     pub fn named_in(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
         const NAME_AT: usize = 3;

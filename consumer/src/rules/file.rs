@@ -193,7 +193,8 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         }
     }
 
-    /// Returns the name of a rule that is switched off. It may be a complete rule of this file or a built-in rule.
+    /// Returns the name of a rule that is switched off. The table either defines the whole rule or only
+    /// names a built-in rule.
     fn disabled(&mut self) -> Option<String> {
         let is_own = self.table.contains_key("match");
         if is_own {

@@ -14,14 +14,14 @@
 //! aklight.alert.notify              "webhook,email"      (of all alerts of this container)
 //! ```
 //!
-//! A label's rule replaces all general rules on the same aspect of this container. General rules are those that are not
-//! defined in labels. The text `off` instead of a sentence switches the general rules on that aspect off. The name of
-//! the rule is `label-` and the part of the label after `aklight.alert.`, with `-` for `.`. The labels `severity` and
-//! `notify` also apply to the general rules that stay in force, because a container may be important and have no limits
-//! of its own.
+//! General rules are the rules that are not defined in labels. For its container, a label's rule replaces all general
+//! rules on the same aspect. A label with the text `off` disables the general rules on its aspect. The name of a
+//! label's rule is the label's name, with `label-` in place of `aklight.alert.` and with dots changed to hyphens. The
+//! labels `severity` and `notify` also apply to the general rules that stay in force, because a container may be
+//! important and have no limits of its own.
 //!
-//! This module does no I/O: it turns labels into rules, aspects and mistakes. A wrong label is reported with what to
-//! write instead, and leaves the general rules in force.
+//! This module does no I/O: it turns labels into rules, aspects and mistakes. An invalid label is reported with a
+//! suggested correction, and the general rules stay in force.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,12 +40,13 @@ use crate::sample::VALUE;
 /// The prefix of the labels that define rules.
 pub const PREFIX: &str = "aklight.alert.";
 
-/// How long a container must be free of the problem before an alert of a `state` or `health` label ends. The delay
-/// is needed because a container may fail repeatedly. The built-in rules use the same delay.
+/// How long a container must be free of the problem before the alert of a `state` or `health` label
+/// ends. With this delay, a container that fails repeatedly causes a single alert. The built-in rules
+/// use the same delay.
 const FLAPPING_CLEAR_MS: u64 = 60_000;
 
-/// The time in which restarts are counted for a `restarts` label that specifies none. The built-in rules use the same
-/// time.
+/// The time window in which restarts are counted if a `restarts` label specifies no window. The built-in
+/// rules use the same window.
 const RESTARTS_WINDOW_MS: u64 = 600_000;
 
 /// The names that may follow `aklight.alert.` in a label that defines a rule, besides the names of metrics.
@@ -73,7 +74,7 @@ pub struct Labelled {
     pub severity: Option<Severity>,
     /// The channels for all alerts of this container, which override those of the rules.
     pub notify: Option<Vec<Channel>>,
-    /// A sentence for each wrong label.
+    /// An error message for each invalid label.
     pub mistakes: Vec<String>,
 }
 
@@ -84,7 +85,7 @@ impl Labelled {
         self.severity.is_some() || self.notify.is_some()
     }
 
-    /// Returns a rule with the severity and the channels that the labels set.
+    /// Returns a copy of `rule` in which the labels override the severity and the channels.
     #[must_use]
     pub fn applied_to(&self, rule: &Rule) -> Rule {
         Rule {
@@ -95,8 +96,8 @@ impl Labelled {
     }
 }
 
-/// Returns the aspect of a container that a rule judges, by the name that labels use: `memory` or `health`, for
-/// example. Returns `None` if the topic is not one of a container.
+/// Returns the aspect of a container that a rule judges, such as `memory` or `health`. Aspects have the
+/// same names as in labels. Returns `None` if the topic does not belong to a container.
 #[must_use]
 pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
     let Some(About::Sample(_, metric)) = About::of(topic) else { return None };
@@ -145,8 +146,8 @@ pub fn read(container: &Container, labels: &BTreeMap<String, String>) -> Labelle
     Labelled { mistakes, ..read }
 }
 
-/// Returns the fields that a metric (or `state`, `health` and so on) has besides its value, or `None` if the name is
-/// unknown.
+/// Returns the fields, other than `value`, in the samples of an aspect. An aspect is a metric, `state`,
+/// `health` and so on. Returns `None` if the aspect is unknown.
 fn fields(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);
@@ -182,8 +183,8 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
     let wrong = |mistake: String| format!("'{text}': {mistake}");
     let (condition, repeat_ms) = match aspect {
         ABSENT => {
-            // The rule watches the topic `state`, because every container has samples there, even if it does not run. A
-            // topic that never had samples is not judged.
+            // A topic that never had samples is not judged. So the rule watches the topic `state`, which has samples
+            // for every container, even for one that is not running.
             let sentence = Sentence::read(&format!("for {text}")).map_err(wrong)?;
             (sentence.absent("\"30s\"").map_err(wrong)?, sentence.repeat_ms)
         }

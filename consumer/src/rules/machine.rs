@@ -11,29 +11,30 @@
 //! `fire`, `for` and `clear` are keys of the rule. While neither `fire` nor `clear` holds, an alert goes on
 //! (hysteresis). A rule with the key `absent` fires when samples are missing, and the next sample ends its alert.
 //!
-//! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
-//! new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for that
-//! time. If the rule fires again soon afterwards, `clear` must next hold for twice the time between the two alerts. So
-//! if a problem returns every hour, the second alert does not end between two failures, and people are not notified
-//! every hour.
+//! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return
+//! the new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for
+//! that time. If the rule fires again soon afterwards, `clear` must next hold for twice the time between the two
+//! alerts. So if a problem returns every hour, the second alert keeps firing between the failures, and people are not
+//! notified every hour.
 //!
 //! # Whose clock
 //!
-//! The clock of a source (the machine that measures) may be wrong by minutes or years, and may be changed at any time.
-//! It is only used for the time between two samples of that source: how long a threshold held, and how much a counter
-//! grew within a window. So a backlog that is read in one second is judged as it would have been live. Silence, and all
-//! times in messages to people, are measured by the consumer's clock.
+//! The clock of a source (the machine that measures) may be wrong by minutes or years, and may be changed at any
+//! time. So that clock is used only for the time between two samples of the same source: how long a threshold held,
+//! and how much a counter grew within a window. As a result, a backlog that is read in one second is judged as if its
+//! samples had arrived in real time. Silence, and all times in messages to people, are measured by the consumer's
+//! clock.
 //!
 //! A source marks a sample as late if it could not send the sample when it was measured. A late sample changes the
-//! state, but causes no message to people, only a line on the console. The field `told` stores whether the last message
-//! to people said that the rule is firing. If that is no longer true, the next sample that is not late causes a
-//! message.
+//! state, but causes no message to people, only a line on the console. The field `told` stores whether the last
+//! message to people said that the rule is firing. If late samples have made that message out of date, the next
+//! sample that arrives on time causes a new message.
 //!
 //! # How often a source measures
 //!
-//! A sample contains the interval at which it is measured (`interval_ms`). No rule reports missing samples before three
-//! intervals have passed, even if the rule asks for less. If two samples are at most three intervals apart and both
-//! meet a condition, the condition counts as true for the whole time between them.
+//! A sample contains the interval at which it is measured (`interval_ms`). No rule reports missing samples before
+//! three intervals have passed, even if the rule specifies a shorter time. If two samples are at most three intervals
+//! apart and both meet a condition, the condition counts as true for the whole time between them.
 //!
 //! Invariant: a rule fires only when the value has been beyond the limit in all samples for at least `for`.
 
@@ -51,11 +52,12 @@ pub use state::{Phase, TopicState};
 /// clock of the measuring machine was set back.
 const DISORDER_MS_MAX: u64 = 5_000;
 
-/// The maximum time in milliseconds after the end of an alert during which a new alert counts as a return of the same
-/// problem.
+/// If a rule fires again within this time after its alert ended, the new alert is treated as a
+/// recurrence of the same problem. The time is in milliseconds.
 const WELL_MS_MAX: u64 = 12 * 3_600_000;
 
-/// How long after the last sample a value is still assumed to be beyond its limit. Reminders are sent until then.
+/// How long reminders continue after the last sample. For this time, the consumer assumes that the value
+/// is still beyond its limit.
 const KNOWN_MS_MAX: u64 = 120_000;
 
 /// The kind of a change.
@@ -96,8 +98,8 @@ pub struct Change {
     pub value: f64,
     /// When the problem began, by the consumer's clock, if that is known.
     pub since_ms: Option<u64>,
-    /// When the change happened, by the consumer's clock. If the sample was judged with a delay, the time is by the
-    /// clock of the machine that measured it.
+    /// When the change happened, normally by the consumer's clock. But if the sample was judged with a
+    /// delay, the time is by the measuring machine's clock.
     pub at_ms: u64,
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
@@ -112,19 +114,20 @@ pub struct Reading<'a> {
     pub at_ms: u64,
     /// Whether the sample is late: it could not be sent when it was measured.
     pub late: bool,
-    /// Whether the sample is judged with a delay: it is late, or was stored while no consumer was running.
+    /// Whether the sample is judged with a delay. That is so if it could not be sent when it was measured,
+    /// or if it was stored while no consumer was running.
     pub waited: bool,
     /// The time between two samples of the topic, as the sample itself says.
     pub interval_ms: u64,
-    /// The sample's number, as messages to people show it.
+    /// The sample's value, as it appears in messages to people.
     pub value: f64,
     /// The value that the rule compares, or `None` for a rule that fires when samples are missing.
     pub seen: Option<Seen<'a>>,
 }
 
 impl<'a> Reading<'a> {
-    /// Returns what `rule` needs of a sample, or `None` if the sample lacks the field. For example, a container's disk
-    /// has no fill level.
+    /// Returns the data that `rule` needs from a sample, or `None` if the sample lacks the field that the
+    /// rule compares. For example, the disk samples of a container have no field for the fill level.
     #[must_use]
     pub fn of(rule: &Rule, sample: &'a Sample, now_ms: u64) -> Option<Self> {
         // The limit ensures that adding a duration cannot overflow, whatever the payload contains.
@@ -207,9 +210,10 @@ pub fn on_sample(
     (after, change)
 }
 
-/// Ends the state of a topic under a rule, because the rule is gone or the topic's samples have stopped. The change is
-/// `Resolved` if the rule was firing, or if people were not yet notified that the alert was over. It is `Lapsed` if the
-/// rule was only pending.
+/// Ends the state of a topic under a rule, because the rule was removed or the topic's samples have
+/// stopped. Returns a change of the kind `Resolved` if the rule was firing, or if people have not yet
+/// been notified that the last alert ended. Otherwise, if the rule was pending, returns a change of the
+/// kind `Lapsed`.
 #[must_use]
 pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Change> {
     let (kind, audience) = match (state.phase, state.told) {
@@ -230,9 +234,9 @@ pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Chan
     })
 }
 
-/// Judges a topic without a new sample, by the time that has passed. `watching_since_ms` is the time since when the
-/// consumer has been able to receive samples. Silence before that time does not count, because the consumer itself was
-/// cut off.
+/// Judges a topic when time has passed without a new sample. `watching_since_ms` is the time at which
+/// the consumer became able to receive samples. Silence before that time does not count, because the
+/// consumer itself was cut off.
 #[must_use]
 pub fn on_tick(
     rule: &Rule,
@@ -247,13 +251,13 @@ pub fn on_tick(
             if !before.is_silent(*after_ms, now_ms, watching_since_ms) {
                 return quiet();
             }
-            // Samples are missing again. If people were never notified that the previous alert about missing samples
-            // had ended, they believe that it still fires. Then they are not notified of the new alert.
+            // Samples are missing, so the rule fires. People are notified, unless they were never notified that this
+            // rule's previous alert had ended. In that case they already believe that the rule is firing.
             let audience = if before.told { Audience::Quiet } else { Audience::Everyone };
             (Kind::Fired, audience, before.heard_ms)
         }
-        // No message was sent about this alert, because of a mute, for example. It is sent now, because no later sample
-        // will report the alert.
+        // The message about this alert was held back, for example by a mute. The message is sent now, because
+        // the topic is silent, so no sample will trigger it later.
         (Condition::Absent { .. }, Phase::Firing { since_ms, .. }) if !before.told => {
             (Kind::Fired, Audience::Telephone, since_ms)
         }
@@ -264,8 +268,8 @@ pub fn on_tick(
                 || silent_ms <= before.silence_ms(KNOWN_MS_MAX);
             let due = rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(said_ms) >= repeat);
             let audience = match (known, due) {
-                // People get no reminder of an alert that they were never notified of. The next sample that arrives
-                // without delay reports the alert.
+                // If people were never notified of the alert, they get no reminder of it. They are notified of the
+                // alert when the next sample arrives on time.
                 (true, true) if !before.told => Audience::Quiet,
                 (true, true) => Audience::Everyone,
                 (true, false) if before.reminder_owed => Audience::Telephone,
@@ -277,7 +281,8 @@ pub fn on_tick(
     };
     let mut after = TopicState { reminder_owed: false, ..before.clone() };
     let said_ms = match (kind, audience, before.phase) {
-        // A reminder that was held back, by a mute for example, does not delay the next one.
+        // If a reminder is sent late, for example after a mute, the next reminder still keeps its original
+        // schedule.
         (Kind::Reminder, Audience::Telephone, Phase::Firing { said_ms, .. }) => said_ms,
         _ => now_ms,
     };
@@ -373,8 +378,8 @@ fn hear(
     match kind {
         Some(kind @ (Kind::Pending | Kind::Lapsed)) => Some((kind, Audience::Quiet)),
         Some(kind) if late => Some((kind, Audience::Quiet)),
-        // There are two cases. The problem is over, but people were never notified of it. Or the problem is back, but
-        // people were never notified that it was over. Neither change is news to them.
+        // People are not notified, because they already assume the new state. Either an alert ends whose
+        // beginning was never reported to them, or an alert fires again whose end was never reported to them.
         Some(kind) if firing == before.told => Some((kind, Audience::Quiet)),
         Some(kind) => {
             after.told = firing;

@@ -3,11 +3,11 @@
 //! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a [`condition`], or no
 //! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all mistakes at once. [`labels`]
 //! does the same with a container's labels. The rules of `defaults` are built in. [`machine`] is the state machine of
-//! one topic under one rule. [`book`] keeps the state of every such pair and passes samples to the machines. [`quiet`]
-//! defines the quiet hours.
+//! one topic under one rule. [`book`] keeps the state of every such pair and passes samples to the state machines.
+//! [`quiet`] defines the quiet hours.
 //!
 //! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
-//! No value meets both the condition under which a rule fires and the one that ends its alert.
+//! No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
 //! Left out: who is notified (module `notify`), and how the state is stored (`alerts`).
 
@@ -48,7 +48,7 @@ pub struct Rules {
     pub list: Vec<Rule>,
     /// The names of rules that are switched off.
     pub disabled: BTreeSet<String>,
-    /// The quiet hours, in which alerts wait.
+    /// The quiet hours: the time of day during which messages about alerts are held back.
     pub quiet: Option<Quiet>,
 }
 
@@ -130,9 +130,9 @@ pub struct Rule {
     pub severity: Severity,
     /// The channels that are notified. `None` means the default: the console and all channels that are set up.
     pub notify: Option<Vec<Channel>>,
-    /// The channels to use when another channel does not deliver a message, for a while or permanently. The consumer
-    /// uses the first fallback channel that is set up and is not one of the rule's regular channels (`notify`). If
-    /// there is none, it uses the console.
+    /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or
+    /// permanently. The consumer uses the first channel in this list that is configured and is not also a
+    /// regular channel of the rule. If there is no such channel, the consumer uses the console.
     pub fallback: Vec<Channel>,
 }
 

@@ -2,12 +2,12 @@
 //!
 //! A container keeps its id, but its name, which is part of its topics, may change. Two records report a change: the
 //! last `info` record under the old name (`renamed`), and the first one under the new name (`formerly`, with the same
-//! id). These two records may be in different partitions and arrive in either order, so the first one that arrives is
-//! enough. If that is the record under the new name, samples under the old name are ignored until the other record
-//! arrives.
+//! id). These two records may be in different partitions and arrive in either order, so the consumer applies the
+//! change as soon as either record arrives. If the record under the new name arrives first, samples under the old
+//! name are ignored until the other record arrives.
 //!
-//! This module does no I/O. Limit: [`CONTAINERS_MAX`] containers. If a further container is renamed, only the last
-//! `info` record under its old name reports the change.
+//! This module does no I/O. It tracks at most [`CONTAINERS_MAX`] containers. If an untracked container is renamed,
+//! the change is detected only from the last `info` record under its old name.
 
 use std::collections::{HashMap, HashSet};
 
@@ -41,8 +41,8 @@ pub struct Named {
 pub struct Names {
     /// The containers by producer and id.
     by_id: HashMap<(String, String), Container>,
-    /// The old names of renamed containers. A name is removed when a further record under `info/docker/…` arrives for
-    /// it.
+    /// The old names of renamed containers. A name leaves this set when another record under `info/docker/…`
+    /// arrives for that name.
     left: HashSet<Container>,
 }
 
@@ -89,7 +89,7 @@ impl Names {
         }
     }
 
-    /// Whether samples under this name belong to a container that has been renamed since.
+    /// Whether `container` is the old name of a container that has been renamed.
     #[must_use]
     pub fn is_left(&self, container: &Container) -> bool {
         self.left.contains(container)

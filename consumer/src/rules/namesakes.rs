@@ -1,14 +1,14 @@
 //! Detects producers that share a name, such as two machines called `localhost`, or a clone and its original.
 //!
-//! Both write to the same topics, so their values alternate in these topics and no rule can judge them correctly. Each
-//! producer process also sends samples about itself, under `metrics/docker/{producer}/cost`. Their field `instance`
-//! identifies the process. A restarted process has a new instance, and its old instance sends no more samples. If an
-//! instance sends again after another one did, both are running.
+//! Both write to the same topics, so their values alternate in these topics and no rule can judge them correctly.
+//! Each producer process also sends samples about itself, under `metrics/docker/{producer}/cost`. Their field
+//! `instance` identifies the process. A restarted process has a new instance, and its old instance sends no more
+//! samples. So if an instance sends again after another instance has sent, both processes are running.
 //!
-//! Samples with that field get a further field, [`NAMESAKES`]: the number of other producers that send under the same
-//! name. A rule compares it like any other field. Nothing is stored across restarts. After a restart, the number is
-//! unknown until [`KNOWN_SAMPLES`] samples have arrived. Until then the field is missing, unless a second producer was
-//! already detected.
+//! The consumer adds a field to each sample that has an `instance`. The new field is [`NAMESAKES`]: the number of
+//! other producers that send under the same name. A rule compares it like any other field. Nothing is stored across
+//! restarts. After a restart, the number is unknown for [`KNOWN_SAMPLES`] sampling intervals. Until then the field is
+//! missing, unless a second producer was already detected.
 
 use std::collections::HashMap;
 
@@ -19,10 +19,11 @@ use crate::sample::Sample;
 /// The field that is added to a sample: the number of other producers that send under the same name.
 pub const NAMESAKES: &str = "namesakes";
 
-/// The number of sample intervals after which a producer's process (instance) that sent no samples counts as stopped.
+/// A producer process (an instance) counts as stopped when it has sent no sample for this number of
+/// sampling intervals.
 const KNOWN_SAMPLES: u64 = 6;
 
-/// The maximum number of producer names. Fleets that are monitored are far smaller.
+/// The maximum number of producer names that are tracked. Real fleets have far fewer producers.
 const NAMES_MAX: usize = 10_000;
 
 /// The maximum number of processes (instances) that are distinguished under one producer name.
@@ -37,7 +38,8 @@ pub(super) struct Namesakes {
 #[derive(Debug)]
 struct Name {
     since_ms: u64,
-    /// The processes and the time of their last sample, the newest last.
+    /// The processes that sent samples, each with the time of its last sample. The process that sent most
+    /// recently is last.
     heard: Vec<(String, u64)>,
     /// The last time at which two processes were seen to send samples alternately. This shows that both are running.
     shared_ms: Option<u64>,
@@ -82,9 +84,9 @@ impl Namesakes {
 mod tests {
     use super::*;
 
-    /// Feeds one sample for each letter of `instances` to the counter. Equal letters stand for
-    /// samples of the same process. Returns, for each sample, the number of other producers that
-    /// were counted under the same name. The interval of the samples must not change the result.
+    /// Feeds one sample to the counter for each letter of `instances`. Equal letters stand for samples of
+    /// the same process. For each sample, returns the number of other producers that were counted under the
+    /// same name. Also checks that the result does not depend on the sampling interval.
     fn counted(instances: &str) -> Vec<Option<f64>> {
         let seldom = counted_every(300_000, instances);
         assert_eq!(seldom, counted_every(10_000, instances));

@@ -1,7 +1,8 @@
-//! Quiet hours: a time of day in which alerts wait, in a given time zone.
+//! Quiet hours: a daily period, in a given time zone, during which messages about alerts are held back.
 //!
-//! This module does no I/O. An alert that was held back in quiet hours is sent when they end, if it is still true
-//! (`engine::people`). The span may include midnight, and follows the zone's changes to and from summer time.
+//! This module does no I/O. When the quiet hours end, an alert that was held back is sent if it is still
+//! true (see `engine::people`). The period may include midnight, and follows the zone's changes to and
+//! from summer time.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, Time};
@@ -9,7 +10,7 @@ use jiff::tz::TimeZone;
 
 use super::Severity;
 
-/// The quiet hours, in which alerts wait.
+/// The quiet hours: the time of day during which messages about alerts are held back.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Quiet {
     /// The time of day at which the quiet hours begin.
@@ -18,13 +19,13 @@ pub struct Quiet {
     pub to: Time,
     /// The time zone of both times.
     pub zone: TimeZone,
-    /// The severities of alerts that do not wait.
+    /// The severities of the alerts that are sent even during quiet hours.
     pub except: Vec<Severity>,
 }
 
 impl Quiet {
-    /// Returns the time until which an alert of this severity waits, in Unix milliseconds, or `None` if it does not
-    /// wait.
+    /// Returns when the current quiet hours end, in Unix milliseconds. Returns `None` if an alert of this
+    /// severity may be sent now.
     #[must_use]
     pub fn until_ms(&self, severity: Severity, now_ms: u64) -> Option<u64> {
         if !self.holds(severity, now_ms) {
@@ -40,7 +41,7 @@ impl Quiet {
         u64::try_from(end.timestamp().as_millisecond()).ok()
     }
 
-    /// Whether an alert of this severity waits now.
+    /// Whether the quiet hours hold back an alert of this severity at the time `now_ms`.
     #[must_use]
     pub fn holds(&self, severity: Severity, now_ms: u64) -> bool {
         if self.except.contains(&severity) {

@@ -80,7 +80,7 @@ impl Threshold {
         }
     }
 
-    /// Returns the threshold that holds for exactly the values for which this threshold does not hold.
+    /// Returns the negation of this threshold. For example, the negation of `> 80` is `<= 80`.
     #[must_use]
     pub fn opposite(&self) -> Self {
         Self { comparison: self.comparison.opposite(), limit: self.limit }

@@ -25,7 +25,7 @@ pub(super) fn milliseconds(text: &str) -> Result<u64, String> {
     Ok(ms)
 }
 
-/// Returns the value of a name in a list of known names.
+/// Looks up the name `given` in the list `known`, and returns the value that belongs to it.
 pub(super) fn by_name<T: Copy>(known: &[(&str, T)], what: &str, given: &str) -> Result<T, String> {
     known.iter().find(|(name, _)| *name == given).map(|(_, value)| *value).ok_or_else(|| {
         let names: Vec<_> = known.iter().map(|(name, _)| *name).collect();

@@ -1,5 +1,6 @@
-//! Decides when this consumer may judge records. There are two conditions. The consumer must be the active one among
-//! the consumers with the same id, and not too many of its own records may be waiting for a broker.
+//! Decides when this consumer may judge records. There are two conditions. First, the consumer must be
+//! the active one among the consumers with the same id. Second, its queue of records to be stored at a
+//! broker must not be full.
 
 use std::time::Duration;
 
@@ -15,20 +16,22 @@ use crate::lease::{TAKEN_OVER_AFTER, Turns};
 use crate::takeover;
 use crate::watching::Watching;
 
-/// How long after its start a consumer first logs what it watches. By then, it has received samples from every machine
-/// that sends once a second.
+/// The delay between a consumer's start and its first log line about what it watches. By then, the
+/// consumer has received samples from every machine that sends once a second.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-/// The minimum time between two log lines about what is watched. Containers come and go, and the log is not meant to
-/// list them.
+/// The minimum time between two log lines about what the consumer watches. Containers start and stop
+/// often, and the log should not get a line for each of these changes.
 const SAY_WATCHING_EVERY: Duration = Duration::from_secs(600);
 
-/// The task that acquires and renews the lease, which lets only one of several consumers with the same id be active.
+/// The task that acquires and renews the lease. The lease ensures that only one of several consumers
+/// with the same id is active.
 pub(super) struct Turn {
     pub(super) turns: watch::Receiver<Turns>,
     pub(super) stop: oneshot::Sender<()>,
     pub(super) keeper: JoinHandle<()>,
-    /// Tells the task what this consumer watches. The task adds this to the records that keep the consumer active.
+    /// Sends the task a description of what this consumer watches. The task includes the description in the
+    /// records that renew the lease.
     pub(super) says: watch::Sender<Watching>,
 }
 
@@ -77,8 +80,8 @@ impl Shell {
         Duration::from_millis(self.clock.monotonic_ms().saturating_sub(self.started_ms))
     }
 
-    /// Returns the topics that the user named. If the user named none, returns the default topics and those that rules
-    /// name.
+    /// Returns the patterns of the topics to subscribe to. These are the topics that the user specified. If
+    /// the user specified none, they are the default topics plus the topics that the rules refer to.
     pub(super) fn followed(&self) -> Vec<Pattern> {
         let mut followed = self.args.patterns.clone();
         if self.args.names_patterns() {
@@ -102,7 +105,7 @@ impl Shell {
         self.subscribed = followed;
     }
 
-    /// Subscribes again if a change of the rules has changed the topics that the consumer must read.
+    /// Subscribes again if the new rules need a different set of topics.
     pub(super) async fn subscribe_anew(&mut self) {
         if self.subscription.is_some() && self.followed() != self.subscribed {
             self.commit();
@@ -131,9 +134,9 @@ impl Shell {
             );
         }
         match turns {
-            // No broker has said yet which consumer is active. The waiting messages are sent anyway, because they may
-            // be urgent. If another consumer was active and cannot reach a broker either, its lease has expired by
-            // now.
+            // No broker has said yet which consumer is active. The waiting messages are sent anyway, because they
+            // may be urgent. Another consumer that cannot reach a broker either is no longer active, because its
+            // lease has expired by now.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
                 self.engine.begin(now_ms);
@@ -156,8 +159,8 @@ impl Shell {
         }
         let holds = self.holds();
         if holds != std::mem::replace(&mut self.holding, holds) && working {
-            // While this consumer processes no records, samples may arrive and wait. So when it begins to process
-            // records again, it counts the time without samples only from that moment on.
+            // While this consumer processes no records, samples may arrive without being seen. So when processing
+            // resumes, the silence of each topic is counted only from that moment.
             let watching = (holds && self.connected).then(|| self.now_ms());
             self.engine.watch(watching);
             if holds {
@@ -172,8 +175,8 @@ impl Shell {
         Ok(())
     }
 
-    /// Takes over the state of the alerts that another consumer of this name stored at the broker. Returns false if
-    /// that state cannot be read yet.
+    /// Loads the alert states that another consumer with the same id has stored at the broker. Returns false
+    /// if they cannot be read yet.
     async fn adopt(&mut self) -> bool {
         let awaited = self.engine.awaited();
         match takeover::read(&self.config, &self.args.id, awaited, &self.followed()).await {

@@ -10,7 +10,8 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 /// How the fake mail server behaves.
 #[derive(Default)]
 pub struct Manners {
-    /// The answers to complete e-mails, one for each. Further e-mails are answered with 250.
+    /// The replies that the server gives after it has received an e-mail, one reply for each
+    /// e-mail. When the list is used up, the server replies with 250.
     pub answers: Vec<&'static str>,
     /// Recipients whose address contains this text are refused.
     pub refused: &'static str,
@@ -91,8 +92,8 @@ fn converse(
     loop {
         let line = talk.hear()?;
         match line.get(..4).unwrap_or_default().to_uppercase().as_str() {
-            // Postfix answers like this if `reject_non_fqdn_helo_hostname` is set, and many servers
-            // set it.
+            // Postfix gives this reply if its option `reject_non_fqdn_helo_hostname` is set, as it
+            // is on many servers.
             "EHLO" | "HELO" if !line.contains('.') => {
                 talk.say("504 5.5.2 Helo command rejected: need fully-qualified hostname")?;
             }

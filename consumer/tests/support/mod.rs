@@ -1,5 +1,5 @@
-//! A fake broker with one partition for records, which tests control, and the consumer as a process
-//! that connects to it.
+//! Test helpers: a fake broker, and a consumer process that connects to it. The fake broker keeps
+//! its records in one partition, which the tests control.
 #![allow(clippy::unwrap_used, reason = "tests")]
 #![allow(dead_code, reason = "each test takes what it needs")]
 
@@ -40,10 +40,10 @@ pub struct Log {
     /// The topic and payload of each record that the fake broker stores. The index of a record is
     /// its offset.
     pub records: Vec<(String, String)>,
-    /// The next offset that each consumer has not acknowledged yet.
+    /// The first unacknowledged offset of each consumer.
     pub acknowledged: HashMap<String, u64>,
-    /// Whether the fake broker says that the partitions have no leader. The reported ends of the
-    /// logs are then those of its own copies, which may lag.
+    /// Whether the fake broker says that the partitions have no leader. A broker without a leader
+    /// reports the end offsets of its own copies, which may lag behind.
     pub leaderless: bool,
     /// How often clients asked for the ends of the logs.
     pub asked_for_ends: usize,
@@ -54,8 +54,8 @@ pub struct Log {
     pub turns: Vec<(String, String)>,
     /// The start offset of the partition that holds `records`. Earlier records were deleted.
     pub start: u64,
-    /// How many times a producer has registered to write lease records, which decide which consumer
-    /// is active.
+    /// How many times a producer has registered in order to write lease records. Lease records
+    /// decide which consumer is active.
     pub turn_takers: usize,
     /// How many of the next records about alerts the fake broker refuses with the error `busy`.
     pub busy: usize,
@@ -69,8 +69,9 @@ pub struct Log {
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
 /// The key `consumers/c1` maps to this partition.
 const TURNS: PartitionId = PartitionId(1);
-/// How far a sequence number may be below the highest one of its producer before the fake broker
-/// refuses it as too old. A real broker instead remembers 8,192 sequence numbers (PROTOCOL.md).
+/// The fake broker refuses a sequence number as too old if it is further than this below the
+/// producer's highest sequence number. A real broker works differently: it remembers 8,192 sequence
+/// numbers (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
 impl Log {

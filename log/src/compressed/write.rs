@@ -11,11 +11,12 @@ use super::{BLOCK_BYTES, BLOCK_HEAD_BYTES, HEAD_BYTES, Head, SegmentFile, of_fil
 use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
 use crate::slots::beside;
 
-/// The maximum size of a compressed segment, in percent of its original size. A segment that would be larger stays as
-/// it is, because reading it would cost more than the compression saves.
+/// The maximum size of a compressed segment, in percent of its original size. A segment that does not
+/// shrink to this size stays uncompressed, because the space saved would not be worth the slower reads.
 const PAYS_PERCENT: u64 = 80;
 
-/// About how many blocks, spread over the segment, are compressed as a test before the segment is written.
+/// The approximate number of blocks that are compressed as a trial before the compressed segment is
+/// written. These blocks are spread over the whole segment.
 const SAMPLES: u64 = 16;
 
 /// About how many bytes are written at once.
@@ -59,9 +60,10 @@ fn discard(disk: &dyn Disk, beside: &Path) {
     let _ = disk.remove(beside);
 }
 
-/// Writes and syncs a compressed copy of a segment next to it. Returns `None`, and leaves no file, if compression saves
-/// too little. `now_us` makes the file's name unique: if a broker restarts within its process, a compression that it
-/// started before may still be running in the folder.
+/// Writes a compressed copy of a segment into the segment's folder, and syncs the copy. If compression
+/// saves too little, returns `None` and leaves no file. `now_us` makes the file's name unique. This is
+/// needed because a broker can restart within its process while an earlier compression is still running
+/// in the same folder.
 pub(crate) fn compress_beside(
     disk: &dyn Disk,
     path: &Path,

@@ -1,10 +1,10 @@
 //! A disk in memory for tests and simulation. It remembers what was synced, and it can fail.
 //!
-//! Each file is kept twice, as a process sees it and as it is on the simulated disk, with the changes between the two.
-//! Names are kept in the same way. [`MemoryDisk::crash`] returns the disk that the next start would find. Of a file's
-//! unsynced changes, each 512-byte sector may or may not have reached the disk. Of a folder's unsynced name changes,
-//! only those up to some point have reached it. Files that are open on the crashed disk keep working, but have no
-//! effect on the new disk.
+//! Each file has two versions: the one that a process sees, and the durable one on the simulated disk. The unsynced
+//! changes between the two versions are kept too. File names are kept in the same way. [`MemoryDisk::crash`] returns
+//! the disk that the next start would find. Each 512-byte sector of an unsynced write may or may not survive the
+//! crash. A folder's unsynced name changes survive in order, up to a random point. Files that are open on the crashed
+//! disk keep working, but have no effect on the new disk.
 //!
 //! The result is deterministic: the caller's seed decides which changes reach the disk, and files are processed in the
 //! order of their names. The same history and the same seed give the same disk.
@@ -44,8 +44,9 @@ struct Shared {
     gate: Condvar,
 }
 
-/// The maximum number of disk operations in the trace, which is more than a log's writer makes at once. The oldest are
-/// dropped, because a simulation that never reads the trace would otherwise fill the memory.
+/// The maximum number of disk operations in the trace. This is more than a log's writer performs at
+/// once. When the trace is full, the oldest operations are dropped. Otherwise a simulation that never
+/// reads the trace would fill the memory.
 const TRACE_OPS_MAX: usize = 100_000;
 
 #[derive(Default)]
@@ -99,9 +100,10 @@ impl MemoryDisk {
         inner.faults.add_once(kind, name_holds, operations_before, error);
     }
 
-    /// Makes every operation of these kinds fail on every path that contains `path_holds`, including folders, until
-    /// [`Self::clear_faults`]. If no kind is given, all operations that change something fail. The fault also survives
-    /// a crash, as a broken disk stays broken.
+    /// Makes operations fail until [`Self::clear_faults`] is called. An operation fails if its kind is in
+    /// `kinds` and its path, which may be a folder, contains `path_holds`. If `kinds` is empty, all
+    /// operations that change something fail. The fault also survives a crash, because a broken disk stays
+    /// broken.
     pub fn fail_always(
         &self,
         kinds: &'static [&'static str],
@@ -127,7 +129,8 @@ impl MemoryDisk {
         self.shared.inner.lock().write_bytes_max = Some(bytes_max);
     }
 
-    /// Limits the size of the disk. Existing files stay, even if they take more, but they cannot grow.
+    /// Limits the size of the disk. If the existing files already exceed the limit, they are kept but cannot
+    /// grow.
     pub fn limit(&self, bytes: u64) {
         self.shared.inner.lock().capacity = Some(bytes);
     }
@@ -182,7 +185,8 @@ impl MemoryDisk {
         inner.unreadable.insert(id);
     }
 
-    /// Flips one bit of a file, also in the bytes that survive a crash. Does nothing if the bit is past the file's end.
+    /// Flips one bit of a file. The durable version of the file is changed too, so the damage survives a
+    /// crash. Does nothing if the bit is past the file's end.
     pub fn flip_bit(&self, path: &Path, bit: usize) {
         self.edit(path, |bytes| {
             if let Some(byte) = bytes.get_mut(bit / 8) {
@@ -191,13 +195,14 @@ impl MemoryDisk {
         });
     }
 
-    /// Truncates a file, also in the bytes that survive a crash.
+    /// Truncates a file. The durable version of the file is truncated too, so the damage survives a crash.
     pub fn cut(&self, path: &Path, bytes_left: usize) {
         self.edit(path, |bytes| bytes.truncate(bytes_left));
     }
 
-    /// Damages a file. Unsynced writes stay pending and may still overwrite the damage at a crash. A disk that was just
-    /// crashed has no pending writes.
+    /// Damages a file. Unsynced writes stay pending, so a later crash may apply them and overwrite the
+    /// damage. This cannot happen on a disk that was just crashed, because such a disk has no pending
+    /// writes.
     fn edit(&self, path: &Path, edit: impl Fn(&mut Vec<u8>)) {
         let mut inner = self.shared.inner.lock();
         let Some(id) = inner.names.get(path).copied() else { return };
@@ -447,8 +452,8 @@ impl DiskFile for MemoryFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
-        // Changes that are made while the sync is blocked do not become durable by this sync. A real disk does not
-        // guarantee that they do either.
+        // This sync covers only the changes made so far, and not those made while it is blocked. A real disk
+        // gives no guarantee for such later changes either.
         let file = inner.file(self.id)?;
         let end = file.settled + file.pending.len();
         inner.syncs_waiting += 1;

@@ -7,7 +7,7 @@ use aklight_common::record::put_varint;
 use crate::format::Batch;
 use crate::varint::Varints;
 
-/// Records that can be read without those before them in their batch.
+/// A run of records within a batch. It can be decoded without reading the batch's earlier records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Part {
     /// The position of the records in the segment.

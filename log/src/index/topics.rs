@@ -1,8 +1,9 @@
 //! The topics of a segment, and the blocks that hold each of them.
 //!
-//! For a segment that grows, this is a table. For a segment whose index was read from its file (the sidecar), it is the
-//! bytes of that file and the position of each topic in them. A search through a day of segments uses each of them only
-//! briefly, so it would not pay to build a table of a thousand topics for each.
+//! There are two representations. A segment that is still written to uses a table. An index that was read from its
+//! file (the sidecar) keeps the file's bytes, together with the position of each topic in those bytes. No table is
+//! built in that case: a search through a day of segments uses each index only briefly, so building a table of a
+//! thousand topics would cost more than it saves.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -63,10 +64,11 @@ impl Topics {
         Self::Table(Table::default())
     }
 
-    /// Adds `records` to the number of a topic's records. `block` is the block that holds them. It must be the last
-    /// block of the segment.
+    /// Counts `records` more records for `topic`, and notes that they are in the block `block`. This must be
+    /// the last block of the segment.
     ///
-    /// Only a new name is checked. A name that is not valid UTF-8 counts as the unknown topic, whose name is empty.
+    /// A topic's name is checked for valid UTF-8 only when it first occurs. An invalid name counts as the
+    /// unknown topic, whose name is empty.
     pub(super) fn count(&mut self, topic: &[u8], block: usize, records: u64) {
         match self {
             Self::Table(table) => table.count(topic, block, records),
@@ -88,8 +90,8 @@ impl Topics {
         }
     }
 
-    /// Whether the segment is still written to and has very many topics. The writer would have to wait while a
-    /// search examines all these topics.
+    /// Whether the segment is still written to and has very many topics. A search skips the topic check for
+    /// such a segment, because the writer would have to wait while all topics are examined.
     pub(super) fn are_many_and_grow(&self) -> bool {
         matches!(self, Self::Table(table) if table.0.len() > GROWING_MAX)
     }
@@ -117,9 +119,9 @@ impl Topics {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file (the sidecar). `numbers` must read from
-    /// `bytes` and must reach to the end of `bytes`, because the position of each topic is calculated from the number
-    /// of bytes that `numbers` has not read yet.
+    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file (the sidecar). `numbers` must be a
+    /// reader over a suffix of `bytes`, because the position of each topic is calculated from the number of
+    /// bytes that remain in `numbers`.
     pub(super) fn decode(bytes: &Bytes, numbers: &mut Varints<'_>) -> Option<Self> {
         let behind = |numbers: &Varints<'_>, len: usize| {
             let end = bytes.len() - numbers.left();

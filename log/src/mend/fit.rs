@@ -1,9 +1,9 @@
 //! Checks whether entries from another broker fit into a hole of this log, and finds where they go.
 //!
 //! This uses Raft's log matching rule: if two logs hold an entry of the same index and term, they are the same up to
-//! that entry. The given entries are committed, so the log must hold them. They begin with the entry before the hole,
-//! which shows whether the log is the same up to the hole. They may also include the entry after the hole, which shows
-//! whether the log's own entry there is the committed one.
+//! that entry. The given entries are committed, so the log must hold them. They begin with the entry before the hole.
+//! Comparing that entry shows whether both logs are the same up to the hole. They may also include the entry after
+//! the hole. Comparing that entry shows whether this log's own entry after the hole is the committed one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) struct Fit<'a> {
     pub run: &'a [Batch],
     /// Whether the log ends after the inserted entries, because its own later entries do not continue them.
     pub ends: bool,
-    /// The first of this log's own entries that was replaced by others.
+    /// The first entry of this log that the given entries replace, if any.
     pub replaces: Option<RaftIndex>,
 }
 
@@ -51,8 +51,8 @@ pub(super) fn fit<'a>(
         if header.index < committed {
             return no(header, "the log has another entry there, which is committed".to_owned());
         }
-        // The two logs differ at this entry, so the entry before it must be given too. That is not necessary if all
-        // earlier entries are committed, or if the log begins with this entry.
+        // The two logs differ at this entry. So the given entries must also include the entry before it, unless
+        // all earlier entries are committed or the log begins with this entry.
         if place == 0 && header.index > committed.max(first_index(found)) {
             return Err(MendError::Differs(header.index));
         }
@@ -95,9 +95,9 @@ pub(super) fn fit<'a>(
             let differs = behind.first().is_some_and(|b| !is_same(&own.header, &b.header));
             differs || end != resume || last.term > own.header.term
         }
-        // The log's own entry after the hole cannot be read, because another hole follows or the log ends. But it is
-        // known that this entry began at the offset `resume`. If the given entries end at another offset, this entry
-        // does not follow them.
+        // The log's own entry after the hole cannot be read, because another hole follows or the log ends. Only
+        // its first offset, `resume`, is known. So that entry can follow the given entries only if they end
+        // exactly at `resume`.
         None => end != resume,
     };
     if !differs {
@@ -160,7 +160,8 @@ fn check_run(run: &[Batch]) -> Result<(), MendError> {
     Ok(())
 }
 
-/// Checks that `first` does not have a lower term than the entry directly before it, if that entry was purged.
+/// Checks that the term does not decrease between the last purged entry and `first`. The check applies
+/// only if `first` directly follows that entry.
 fn check_terms(found: &Recovered, first: &BatchHeader) -> Result<(), MendError> {
     let purged = found.purged.filter(|point| point.index.next() == first.index);
     match purged.filter(|point| point.term > first.term) {
@@ -172,8 +173,8 @@ fn check_terms(found: &Recovered, first: &BatchHeader) -> Result<(), MendError> 
     }
 }
 
-/// Checks entries that replace a lost end of the log. They must make the log at least as up to date as the last
-/// entry that it had acknowledged.
+/// Checks entries that replace the lost entries at the end of the log. The last given entry must be at
+/// least as up to date, in Raft's sense, as the last entry that the log had acknowledged.
 fn check_end(hole: &Hole, run: &[Batch]) -> Result<(), MendError> {
     let (Some(lost), Some(last)) = (hole.lost, run.last().map(|batch| batch.header)) else {
         return Ok(());
@@ -206,7 +207,8 @@ struct Own<'a> {
 }
 
 impl Own<'_> {
-    /// Describes this entry and everything after it, which will be removed, as damage up to the end of the log.
+    /// Returns a damage report that covers this entry and all later entries of the log. These entries will
+    /// be removed.
     fn as_damage(&self) -> Damage {
         let BatchHeader { base_offset, index, .. } = self.header;
         Damage {

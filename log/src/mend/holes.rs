@@ -5,14 +5,14 @@ use aklight_common::RaftIndex;
 use crate::recovery::Recovered;
 use crate::report::{Damage, LostEnd};
 
-/// A range of entries that the log lacks, and whether it is the log's end.
+/// A range of entries that the log lacks. The field `lost` is set if the range is at the end of the log.
 pub(super) struct Hole {
     /// The whole hole, described as one damaged range. The segment and the position are those of its first part.
     pub damage: Damage,
     pub lost: Option<LostEnd>,
-    /// The damaged ranges that make up the hole. Usually there is one. Recovery reports several if the end of a
-    /// segment and the start of the next one are damaged, because a segment's name gives only its first offset, not
-    /// its first entry.
+    /// The damaged ranges that make up the hole. Usually there is one. There are several if both the end of
+    /// a segment and the start of the next segment are damaged. Recovery then cannot tell at which entry the
+    /// next segment began, because a segment's name gives only its first offset.
     pub parts: Vec<Damage>,
 }
 
@@ -54,8 +54,9 @@ impl Hole {
         self.lost.is_none() && is_no_entry(&self.damage)
     }
 
-    /// Whether `next` is another part of this hole. That is so if `next` begins where the hole ends, and the hole lacks
-    /// offsets but seems to lack no entry. The field `parts` explains why there are such holes.
+    /// Whether `next` is another part of this hole. Two conditions must hold: `next` begins where the hole
+    /// ends, and the hole covers some offsets but no entry indexes. The field `parts` explains why there are
+    /// such holes.
     fn goes_on_in(&self, next: &Damage) -> bool {
         let Damage { from, resume, from_index, resume_index, .. } = self.damage;
         from_index == resume_index

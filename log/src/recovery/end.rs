@@ -31,8 +31,8 @@ impl Recovery<'_> {
         if let Some(first) = found.first_mut() {
             let begins =
                 Next { index: first.summary.first_index, offset: first.summary.base_offset };
-            // If the log was not purged, its offsets begin at 0. Its entries may begin with any number if its first
-            // segment is present. If that segment is missing, the entries are assumed to begin at 0.
+            // If the log was never purged, its first offset is 0. Its first entry may have any index, so that index
+            // is taken from the first segment. If that segment is missing, the index is assumed to be 0.
             let is_begin = first.name == SegmentName::BEGIN;
             let first_index = if is_begin { begins.index } else { RaftIndex(0) };
             let start = start.unwrap_or(Next { index: first_index, offset: Offset(0) });
@@ -74,8 +74,8 @@ impl Recovery<'_> {
         broken.describe(bytes, resume)
     }
 
-    /// Returns the last entry before the log's end. It is read from a segment or, if it is purged or lost, from the
-    /// small files that name the last purged and the last acknowledged entry.
+    /// Returns the term and the index of the log's last entry. The term normally comes from a segment. If
+    /// the entry is purged or lost, the term comes from the file `purged` or the file `committed`.
     fn last_before(&self, next: Next, found: &[Loaded]) -> Option<(Term, RaftIndex)> {
         let stored = found.iter().rev().find(|loaded| !loaded.is_empty());
         let stored = stored.map(|l| (l.summary.last_term, l.summary.next_index));
@@ -92,12 +92,13 @@ impl Recovery<'_> {
             Next { index: point.index.next(), offset: point.end_offset }
         });
         let stored = found.last().map_or(start, Loaded::next);
-        // If the last segment ends before the purged entry, it was cut short, and the log does not continue in it.
+        // A last segment that ends before the last purged entry has lost its end. The log cannot continue in
+        // such a segment.
         let is_behind = stored.index < start.index;
         let next = if is_behind { start } else { stored };
         let last = self.last_before(next, found);
-        // Terms never decrease. So if the log ends with a later term than that of the acknowledged entry, the log was
-        // truncated or repaired after that entry was acknowledged, and nothing is lost.
+        // Terms never decrease. So if the log's last entry has a later term than the last acknowledged entry,
+        // the log was truncated or repaired after the acknowledgement. In that case nothing is lost.
         let is_lost = |point: &Point| {
             point.index >= next.index && last.is_none_or(|(term, _)| term <= point.term)
         };
@@ -133,9 +134,9 @@ impl Recovery<'_> {
         if let Some(lost) = lost {
             return Ok(Self::end_behind(lost, next));
         }
-        // If the last segment ends before the purged entry, the segment must be removed. Otherwise a truncation to the
-        // purged entry would search the segment for the end of that entry. Any bytes that are worth examining have
-        // already been copied to another file.
+        // A last segment that ends before the last purged entry must be removed. Otherwise a truncation back to
+        // the purged entry would look for that entry in this segment. The removal loses no evidence, because any
+        // bytes that are worth examining have already been copied to another file.
         if is_behind {
             self.remove(found.drain(..))?;
         }
@@ -178,8 +179,9 @@ impl Recovery<'_> {
         let mut synced = 0;
         if let Some(tail) = found.last() {
             let size = tail.summary.size;
-            // If the file ends with its last batch, the file may have been cut just now, or by a process that died
-            // before it synced the file. The cut must be durable, because later steps rely on it.
+            // A file that ends exactly with its last batch may have been truncated without a sync, either just now
+            // or by a process that then died. Such a file is synced, because later steps rely on the truncation
+            // being durable.
             let is_cut = tail.file.size().map_err(at("read", &tail.path))? <= size;
             synced = tail.vouched.min(size);
             if !self.syncs_later || is_cut || end.new_segment {

@@ -1,4 +1,5 @@
-//! Loads one segment when a log is opened: from its index file (the sidecar), or by reading it through.
+//! Loads one segment when a log is opened. The segment's index is read from its index file (the
+//! sidecar), or is built by scanning the whole segment.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,14 +25,15 @@ pub(super) struct Loaded {
     pub file: Arc<dyn DiskFile>,
     pub compressed_bytes: Option<u64>,
     pub summary: Summary,
-    /// The index, if the segment was read through.
+    /// The segment's index, if it was built by scanning the segment. `None` if the index file was used.
     pub index: Option<SegmentIndex>,
     pub damages: Vec<Damage>,
     /// The number of bytes that remain after the last good batch. Trailing zeros do not count. Damage that is
     /// followed by a good batch does not count either.
     pub leftover: u64,
     pub leftover_holds_batches: bool,
-    /// Bytes that are known to have been durable when the last batch was written.
+    /// The number of bytes at the start of the segment that are known to have been durable when the
+    /// segment's last batch was written.
     pub vouched: u64,
 }
 
@@ -46,7 +48,8 @@ impl Loaded {
 }
 
 impl Recovery<'_> {
-    /// Loads a segment from its index file (the sidecar), or by reading it through.
+    /// Loads a segment. Uses its index file (the sidecar) if possible, and otherwise scans the whole
+    /// segment.
     pub(super) fn load(
         &mut self,
         name: SegmentName,
@@ -56,8 +59,8 @@ impl Recovery<'_> {
         let path = self.dir.join(name.file());
         let opened = compressed::open(self.disk, &path).map_err(at("open", &path))?;
         let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
-            // The segments after this compressed one no longer exist. New batches will be appended to it, so it must be
-            // decompressed.
+            // This compressed segment is now the last one, because the later segments no longer exist. New batches
+            // will be appended to it, so it must be decompressed.
             Some(_) if last => self.expand(&path, &*opened.file).map_err(at("rewrite", &path))?,
             _ => opened,
         };
@@ -114,7 +117,7 @@ impl Recovery<'_> {
         Ok(fits.then_some(index))
     }
 
-    /// Reads a segment through.
+    /// Reads a segment from start to end, and builds its index.
     fn scan(
         &mut self,
         name: SegmentName,

@@ -1,14 +1,16 @@
 //! Removes entries at the end of the log (truncation) and at the beginning (purge).
 //!
-//! The steps of both are ordered so that after a crash the log opens either as before or as after the operation:
+//! Both operations order their steps so that a crash leaves the log in either its old state or its new
+//! state:
 //!
-//! * **Truncation** first lowers the hint (the saved note of the last acknowledged entry) and syncs it, because the
-//!   hint must never list entries as acknowledged that are being removed. Then the segments after the cut are removed,
-//!   the last one first. The segment that contains the cut is shortened and synced, and becomes the open segment again.
-//!   Its index is built again from the remaining batches. A compressed segment is first replaced by an uncompressed
-//!   one, which can be shortened.
-//! * **Purge** first writes the purge mark and syncs it. Then whole segments are removed, the oldest first. If some are
-//!   left after a crash, the next opening removes them.
+//! * **Truncation** first lowers the last acknowledged entry in the file `committed` and syncs that
+//!   file, because the file must never claim that a removed entry is acknowledged. Then the segments
+//!   after the cut are removed, the last one first. The segment that contains the cut is shortened and
+//!   synced, and becomes the open segment again. Its index is built again from the remaining batches. A
+//!   compressed segment is first replaced by an uncompressed one, which can be shortened.
+//! * **Purge** first writes the last purged entry to the file `purged` and syncs that file. Then whole
+//!   segments are removed, the oldest first. If some are left after a crash, the next opening removes
+//!   them.
 //!
 //! Readers see the new state before the files change. A reader that has already begun keeps its file open and detects
 //! the change (see `read`).
@@ -178,9 +180,9 @@ impl Writer {
         self.drop_segments(point)
     }
 
-    /// Returns the offset where the log continues after a purge past its end. The log may already reach past this
-    /// offset, with entries that were never committed. In that case the log is truncated first. Otherwise the next
-    /// segment, which is named after the offset, could sort before the previous segment.
+    /// Returns the offset at which the log continues after a purge past its end. If uncommitted entries
+    /// already extend beyond this offset, the log is truncated first. Without the truncation, the new
+    /// segment could sort before the previous one, because segments are named after their first offset.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();

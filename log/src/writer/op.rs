@@ -10,11 +10,11 @@ use crate::compressed::write::Made;
 use crate::segment::Segment;
 use crate::state::Planned;
 
-/// Called when an operation is done. Callbacks are called in the order of the operations, except that the callback of a
-/// requested sync may be called later. Usually the writer thread calls them. If a short append is written in the thread
-/// of its caller, that thread calls them. If a log has no writer thread, the thread that runs the writer calls them.
-/// The callback of a log with a writer thread must not call the log, because that call could wait for the thread that
-/// runs the callback.
+/// Called when an operation is done. Callbacks are called in the order of the operations, except that
+/// the callback of a requested sync may be called later. Usually the writer thread calls them. If a
+/// short append is written in the thread of its caller, that thread calls them. If a log has no writer
+/// thread, the thread that runs the writer calls them. If the log has a writer thread, a callback must
+/// not call the log, because the call could deadlock by waiting for the callback's own thread.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.

@@ -1,7 +1,8 @@
 //! Replaces a segment by its compressed copy.
 //!
-//! Only the writer does this, because only the writer removes segments, and the segment may have been purged or
-//! truncated in the meantime. A failure does not fail the log, because the log is correct with either file.
+//! Only the writer does this, because only the writer removes segments, and the segment may have been
+//! purged or truncated in the meantime. If the replacement fails, the log stays writable, because the
+//! original file and the compressed file are both valid.
 
 use std::io;
 use std::sync::Arc;

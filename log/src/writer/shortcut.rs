@@ -14,13 +14,15 @@ use parking_lot::Mutex;
 use super::{OnPanic, Op, Writer};
 use crate::options::Fsync;
 
-/// The maximum number of bytes that are written in the caller's thread, and the maximum that are synced there. Larger
-/// writes are left to the writer thread, so that the caller can continue while the disk is busy.
+/// The size limits, in bytes, for an append in the caller's thread. The first limit applies if the
+/// append needs no sync, and the second if it does. Larger appends are left to the writer thread, so
+/// that the caller can continue while the disk is busy.
 const WRITE_HERE_BYTES_MAX: u64 = 1 << 20;
 const SYNC_HERE_BYTES_MAX: u64 = 16 << 10;
 
-/// How long a write in the caller's thread may take before the disk counts as too slow, and how long callers then leave
-/// all writes to the writer thread. A write into the page cache normally takes some ten microseconds.
+/// If a write in the caller's thread takes longer than `SLOW_US`, callers leave all writes to the writer
+/// thread for the next `SLOW_PAUSE_US`. A write into the page cache normally takes about ten
+/// microseconds.
 const SLOW_US: u64 = 2_000;
 const SLOW_PAUSE_US: u64 = 1_000_000;
 
@@ -29,8 +31,8 @@ const SLOW_PAUSE_US: u64 = 1_000_000;
 /// an async runtime keeps its other threads.
 static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
 
-/// The maximum average duration of earlier syncs, in microseconds, at which the next sync is still made in the
-/// caller's thread.
+/// The limit, in microseconds, for the average duration of earlier syncs. A sync is made in the caller's
+/// thread only if the average is within this limit.
 const QUICK_SYNC_US: u64 = 500;
 
 /// The period after a sync, in microseconds, during which an append is not synced in the caller's thread. The
@@ -39,8 +41,9 @@ const QUICK_SYNC_US: u64 = 500;
 const BACK_TO_BACK_US: u64 = 30;
 
 impl Writer {
-    /// Does an operation at once if it needs no waiting and no earlier operation is queued. Returns what must still be
-    /// queued: the operation itself, or an `Op::Wake`, so that the writer thread syncs the written data in time.
+    /// Does an operation at once if it needs no waiting and no earlier operation is queued. Otherwise,
+    /// returns the operation, which must then be queued. After a write, the result may instead be an
+    /// `Op::Wake`, which must be queued so that the writer thread syncs the data in time.
     pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
         let now = self.shared.clock.monotonic_us();
         let waits = now < self.slow_until_us || self.is_sync_late();
@@ -50,9 +53,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // The file `committed`, which says how far the log was acknowledged and committed, is written only now, and not
-        // right after the previous append. By now the caller has often reported that append as committed. One write
-        // then stores both positions.
+        // The file `committed` stores the log's acknowledged and committed positions. Its update for the
+        // previous append was delayed until now, because by now the caller has often reported that append as
+        // committed. A single write then stores both positions.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }

@@ -1,14 +1,15 @@
 //! Makes written data durable: before it is acknowledged, at intervals, or when the log is closed.
 //!
-//! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are then made in the
-//! background, by a thread that does nothing else. While a sync is running, the writer continues to write for up to
-//! [`PATIENCE_US`]. At most one sync runs at a time. An operation that needs its own sync (a truncation, a purge, the
-//! end of a segment) first waits for the running one, because if two threads sync a file, the system reports a failure
-//! to only one of them.
+//! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are
+//! then made in the background, by a thread that does nothing else. While a sync is running, the writer
+//! continues to write for up to [`PATIENCE_US`]. At most one sync runs at a time, because if two threads
+//! sync a file, the system reports a failure to only one of them. So an operation that needs its own
+//! sync (a truncation, a purge, the end of a segment) first waits for the running one.
 //!
-//! If acknowledgements do not wait for a sync, the opening of a log does not wait for one either: data that was written
-//! after the last sync is as safe as it was when it was acknowledged. The first sync writes this data again before it
-//! syncs the file, for the reason that `recovery` gives.
+//! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. Unsynced
+//! data is then no less safe than when it was acknowledged. The writer writes this data again before its
+//! first sync, because after a failed sync the system may never write the data to the disk (see
+//! `recovery`).
 
 use std::io;
 use std::time::Duration;
@@ -27,16 +28,16 @@ const PATIENCE_US: u64 = 2_000_000;
 
 /// A sync that is running.
 pub(crate) struct Syncing {
-    /// The number of bytes of the open segment that the sync makes durable. An operation that shortens or replaces the
-    /// open segment makes its own sync afterwards.
+    /// The number of bytes of the open segment that the sync makes durable. This number cannot become stale,
+    /// because an operation that shortens or replaces the open segment makes its own sync after this one.
     size: u64,
     pub result: Told,
     waiting: Vec<Done>,
 }
 
 impl Writer {
-    /// Returns how long until written batches must be synced, or `None` if nothing waits for a sync or a sync is
-    /// running.
+    /// Returns the time until the written batches must be synced. Returns `None` if there is nothing to
+    /// sync, or if a sync is already running.
     pub(crate) fn sync_due(&self) -> Option<Duration> {
         if self.syncing.is_some() {
             return None;
@@ -79,7 +80,8 @@ impl Writer {
 
     /// Handles the result of a background sync, and begins the next one if it is due.
     pub(super) fn sync_when_due(&mut self) {
-        // Callers that waited get the error. Other callers see it in the log's health.
+        // The error can be ignored here. Callers that waited for the sync have received it, and other callers
+        // see it in the log's health status.
         let _ = self.settle_sync(false);
         if !self.sync_due().is_some_and(|wait| wait.is_zero()) {
             return;

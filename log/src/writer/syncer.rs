@@ -32,8 +32,8 @@ impl Syncer {
         Ok(Self(files))
     }
 
-    /// Begins to sync a file. The call does not wait: the writer begins a sync only when the previous one is finished,
-    /// so the thread's queue is empty.
+    /// Starts a sync of a file in the background. The call never blocks, because the sync thread's queue is
+    /// always empty here: the writer starts a sync only after the previous one has finished.
     pub(super) fn sync(&self, file: Arc<dyn DiskFile>) -> io::Result<Told> {
         let (teller, told) = bounded(1);
         self.0.send(Wanted { file, teller }).map_err(|_| gone())?;

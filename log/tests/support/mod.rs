@@ -1,5 +1,5 @@
-//! Helpers for the tests of the log: batches whose content follows from their index, and functions
-//! that wait.
+//! Helpers for the tests of the log. They create batches whose content is derived from the entry's
+//! index, and wait for operations to finish.
 
 #![allow(dead_code, reason = "each test file uses a part of it")]
 

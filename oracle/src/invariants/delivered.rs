@@ -1,5 +1,5 @@
-//! Checks that every record is delivered at least once. Each persistent consumer must get all matching records from the
-//! position at which it first registered to the end, except those that retention deleted.
+//! Checks that every record is delivered at least once. Each persistent consumer must get every matching
+//! record at or after the position of its first registration, unless retention has deleted the record.
 
 use std::collections::BTreeMap;
 

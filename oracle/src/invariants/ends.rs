@@ -1,9 +1,9 @@
 //! Checks the high watermarks that brokers report. The high watermark of a partition is the offset after the last
 //! record that readers may see.
 //!
-//! The high watermark that a broker reports never decreases until the broker is restarted, and is never above the end
-//! of a replica at the end of the history. If it is the answer to a request, it covers all records that were
-//! acknowledged or shown to any client before the request.
+//! The high watermark that a broker reports must not decrease, unless the broker is restarted. It must
+//! not exceed the final end offset of any replica. If it is the answer to a request, it must cover all
+//! records that were acknowledged or shown to any client before the request.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ pub(super) struct Ends {
     last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
     /// The highest end offset that was ever reported for each partition.
     highest: ByPartition,
-    /// The offset after the last record of each partition that was acknowledged or shown to a client so far.
+    /// For each partition, the offset after the newest record that any client has received or has had
+    /// acknowledged.
     known: ByPartition,
     /// The value of `known` at the time of each client's request for the newest data.
     questions: BTreeMap<u64, ByPartition>,

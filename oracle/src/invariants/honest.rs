@@ -1,5 +1,5 @@
-//! Checks that a refused record is not stored, and that every stored record was sent with the key and topic that it
-//! has.
+//! Checks that a refused record is not stored. Also checks that every stored record was really sent, and
+//! still has the key and the topic with which it was sent.
 
 use super::Invariant;
 use crate::violation::{Found, Rule};

@@ -1,7 +1,7 @@
 //! Checks that records of one connection with the same key keep their order, and that a key stays in one partition.
 //!
-//! The order of records that were sent more than once is not checked. If only the repeat was stored, it may come after
-//! records that were sent later than the first attempt.
+//! The order is not checked for a record that was sent more than once. If its first attempt was lost,
+//! the record may be stored after records that were sent between the two attempts.
 
 use std::collections::HashMap;
 

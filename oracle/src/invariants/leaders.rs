@@ -1,5 +1,5 @@
-//! Checks that each Raft term has only one leader. The leader is reported by the brokers themselves or by the status of
-//! a partition or of the metadata.
+//! Checks that each Raft term has only one leader. The oracle learns the leaders from the brokers' own
+//! reports, from the status of a partition, or from the status of the metadata.
 
 use std::collections::BTreeMap;
 

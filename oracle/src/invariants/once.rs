@@ -1,5 +1,6 @@
-//! Checks that a record is stored only once. With PRODUCE_ONCE this holds however often the record is sent; with
-//! PRODUCE the record is sent only once. The reply to a repeat must give the partition and offset of the first copy.
+//! Checks that a record is stored only once. With PRODUCE_ONCE, this must hold however often the record
+//! is sent. With PRODUCE, it must hold because the record is sent only once. The reply to a repeated
+//! record must give the partition and the offset of the first copy.
 
 use super::Invariant;
 use crate::event::{Outcome, RecordId};

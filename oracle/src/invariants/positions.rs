@@ -17,16 +17,20 @@ type Key = (u32, PartitionId);
 
 #[derive(Default)]
 pub(super) struct Positions {
-    /// The first offset whose acknowledgement no PONG has confirmed.
+    /// For each consumer and partition, the offset after the last confirmed acknowledgement. An
+    /// acknowledgement is confirmed by the PONG to a later PING.
     confirmed: BTreeMap<Key, Offset>,
-    /// The first offset that the consumer has not acknowledged, or the position at which it began.
+    /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
+    /// acknowledgement, this is the consumer's starting position.
     acking: BTreeMap<Key, Offset>,
-    /// The positions of consumers that are too high, each with the highest position that was expected. Such a position
-    /// is not a violation if retention deleted the skipped records. That is known only at the end of the run.
+    /// The consumer positions that were higher than expected, each with the highest position that was
+    /// expected. They are checked at the end of the run, because only then is it known whether retention
+    /// deleted the skipped records. If it did, the position is not a violation.
     ahead: Vec<(Key, Offset, Offset)>,
 }
 
-/// The maximum number of positions in `ahead`. One is enough to show the problem.
+/// The maximum number of positions that are stored in `ahead`. The limit can be low, because a single
+/// wrong position is enough to show a problem.
 const AHEAD_MAX: usize = 100;
 
 impl Positions {

@@ -1,8 +1,8 @@
 //! One watched container: its state, and the records that are written about it.
 //!
-//! The kernel's files of a container are kept open while the container runs. The end of a container is reported once:
-//! when the container engine's event arrives or, if that event was missed, when the engine's description shows that the
-//! container no longer runs.
+//! The kernel's files of a container are kept open while the container runs. The end of a container is
+//! reported only once, normally when the container engine's event arrives. If that event was missed, the
+//! end is reported when the engine's description shows that the container no longer runs.
 
 use aklight_common::metrics::Metric;
 use tracing::debug;
@@ -21,18 +21,19 @@ use crate::sample::Sample;
 /// How often the description of a container (its `info` record) is written if nothing has changed.
 const INFO_EVERY_US: u64 = 60_000_000;
 
-/// The number of consecutive failed readings after which the producer looks for the container's files again and reopens
-/// them, if the container engine has not reported the end of the container.
+/// The number of consecutive failed readings after which the producer looks up and reopens a container's
+/// files. This is done only if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The period, in microseconds, during which late events of the container engine are ignored. If the engine does
-/// not report an event in time, the producer derives the event from the container's state, and the period begins.
-/// Events that are older than the derived event are then ignored, so that nothing is reported twice. Without a
-/// limit on the period, setting the clock back would hide new events. The period uses the monotonic clock.
+/// The period, in microseconds, during which late events of the container engine are ignored. The period
+/// begins when the producer derives an event from the container's state, because the engine did not
+/// report it in time. During the period, events that are older than the derived event are ignored, so
+/// that nothing is reported twice. The period is limited because new events would also look old after
+/// the wall clock is set back. It is measured with the monotonic clock.
 const EVENT_LATE_US: u64 = 30_000_000;
 
-/// The threshold for memory use, in percent of the limit. At or above it, a container may reach its limit within
-/// a second.
+/// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
+/// a container may reach its limit within a second.
 const NEARLY_FULL: f64 = 75.0;
 
 /// A moment at which all containers are measured.
@@ -63,21 +64,20 @@ pub struct Container {
     /// Whether the kernel has killed a process of the container for lack of memory since the container was started.
     oom_seen: bool,
     oom_kills: Option<u64>,
-    /// The number of processes that the kernel had killed for lack of memory on the whole machine when this container
-    /// was last measured.
+    /// The machine-wide number of out-of-memory kills at the time when this container was last measured.
     pub(super) machine_kills: Option<u64>,
     /// Whether the container last ended because the kernel killed it for lack of memory.
     pub(super) oom_ended: bool,
     /// The requests to stop or kill the container since it was started.
     requests: Requests,
-    /// The number of restarts by the container engine that are already reported.
+    /// The number of automatic restarts of this container that have already been reported.
     restarts_told: u64,
     /// The interval of the metrics that are written only every few seconds.
     seldom_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
-    /// When an event was last derived from the container's state, because the container engine had not reported it.
-    /// Events from before this time are already reported.
+    /// The last time at which the producer derived an event from the container's state because the container
+    /// engine had not reported the event. Events from before this time are treated as already reported.
     caught_up: Option<Moment>,
     /// The time of the newest state sample.
     state_ms: u64,
@@ -190,9 +190,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that the end of the container was requested. Earlier events do not show this in
-                // two cases: the container was stopped while it waited for a restart after a failure, or it ended a
-                // long time after the request.
+                // A `stop` event shows that the end of the container was requested. Usually, earlier events have
+                // already shown this. They have not if the container was stopped while it waited for a restart after a
+                // failure, or if it ended a long time after the request.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -204,8 +204,8 @@ impl Container {
                 Told::Oom
             }
             Action::Restart => {
-                // Podman sends a `restart` event also for an automatic restart, followed by a `start` event. The
-                // restart is marked as reported, so that the `start` event is not reported as another restart.
+                // For an automatic restart, Podman sends a `restart` event and then a `start` event. The restart is
+                // marked as reported here, so that the `start` event is not reported as another restart.
                 self.restarts_told = self.details.restarts;
                 Told::Restart
             }
@@ -224,15 +224,16 @@ impl Container {
     fn tell_end(&mut self, code: Option<i64>, ts_ms: u64, out: &mut Lines) {
         let end = self.ended(code, ts_ms);
         out.keep(&self.topics.events(), &Told::Die.record(ts_ms, &end, &self.last));
-        // Without this sample, a container that is restarted at once would have no sample of its end. The sample must
-        // be newer than the last regular sample, which may have been written between the end and the container engine's
-        // event. Otherwise, a reader that processes samples in time order would skip the sample of the end.
+        // The end gets its own state sample, because otherwise no sample would show the end of a container that
+        // restarts at once. This sample must have a later timestamp than the last regular sample, or a reader
+        // that processes samples in time order would skip it. The regular sample may have been written after the
+        // end, but before the container engine's event arrived.
         self.state_ms = ts_ms.max(self.state_ms + 1);
         out.keep(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
     }
 
-    /// Reports a start or an end of the container that the container engine did not report, if the container's new
-    /// state shows that it must have happened.
+    /// Reports a start or an end of the container for which the container engine sent no event. Such a
+    /// change is detected by comparing the container's current state with `before`.
     pub(super) fn catch_up(&mut self, before: &Details, now: Moment, out: &mut Lines) {
         match (before.is_running(), self.details.is_running()) {
             (true, false) => {
@@ -247,8 +248,8 @@ impl Container {
         self.caught_up = Some(now);
     }
 
-    /// Processes the container engine's event about an end of the container that is already reported. The event may
-    /// show whether the end was requested.
+    /// Processes a `die` event that arrives after the producer has already reported the end of the
+    /// container. The event may still show whether the end was requested.
     fn settle(&mut self, code: Option<i64>, ts_ms: u64) {
         let details = &mut self.details;
         if !details.is_running() {
@@ -264,10 +265,10 @@ impl Container {
         if by_engine { Told::Restart } else { Told::Start }
     }
 
-    /// Detects a kill for lack of memory that the container engine does not report. If Podman restarts a container at
-    /// once, it does not report the kill, and the container's files, which would show it, are gone. A kill is assumed
-    /// if the container was close to its memory limit and the kernel has killed a process on this machine since the
-    /// last measurement.
+    /// Detects an out-of-memory kill that the container engine does not report. If Podman restarts a
+    /// container at once, it does not report the kill, and the control group files that would show the kill
+    /// no longer exist. A kill is assumed if the container was close to its memory limit and the kernel has
+    /// killed a process on this machine since the last measurement.
     pub(super) fn look_for_kill(&mut self, happening: &Happening, root: &Root) {
         let is_end = matches!(happening.action, Action::Die(_));
         if is_end && self.last.memory().is_some_and(|percent| percent >= NEARLY_FULL) {
@@ -276,8 +277,8 @@ impl Container {
         }
     }
 
-    /// Returns the container's details at its end. An end that was requested is not a failure. Otherwise, exit code 137
-    /// may mean that the kernel killed the container for lack of memory.
+    /// Returns the container's details at its end. An end that was requested is not a failure. If the end
+    /// was not requested, exit code 137 may mean that the kernel killed the container for lack of memory.
     fn ended(&mut self, code: Option<i64>, ts_ms: u64) -> Details {
         let is_over = !self.details.is_running();
         let code = code.unwrap_or(self.details.exit_code);
@@ -295,7 +296,8 @@ impl Container {
         end
     }
 
-    /// Opens the kernel's files of the container if it runs, and reads them once, as the baseline for rates.
+    /// If the container is running, opens its files in the kernel and takes a first reading. That reading is
+    /// the baseline for rates.
     pub(super) fn open(&mut self, hierarchies: &Hierarchies, now: Moment, buffer: &mut Vec<u8>) {
         self.source = Source::Nothing;
         self.gauges = Gauges::default();
@@ -324,8 +326,8 @@ impl Container {
         self.read_limits(hierarchies);
     }
 
-    /// Reads the container's limits from the kernel. Other programs than the container engine can set limits, too, and
-    /// a parent control group may have its own.
+    /// Reads the container's limits from the kernel. They may differ from what the container engine reports,
+    /// because other programs can set limits too, and a parent control group may have its own limits.
     pub(super) fn read_limits(&mut self, hierarchies: &Hierarchies) {
         if let Source::Files(files) = &mut self.source {
             let details = &mut self.details;
@@ -370,8 +372,8 @@ impl Container {
         }
     }
 
-    /// Returns the inodes that identify the network name spaces of the container and of the machine, if they can be
-    /// seen.
+    /// Returns the inodes that identify the container's network namespace and the machine's network
+    /// namespace. Returns `None` if they are not visible to this process.
     pub(super) fn network_inodes(&self) -> Option<(u64, u64)> {
         let Source::Files(files) = &self.source else { return None };
         files.network_inodes
@@ -453,8 +455,7 @@ impl Container {
     }
 }
 
-/// Returns the number of processes that the kernel has killed for lack of memory on the whole machine, inside and
-/// outside of containers.
+/// Returns the number of out-of-memory kills on the whole machine, inside and outside of containers.
 pub(super) fn machine_kills(root: &Root) -> Option<u64> {
     value_of(&root.read("/proc/vmstat").ok()?, "oom_kill")
 }

@@ -1,13 +1,14 @@
 //! The known containers, and the records that are written about them.
 //!
-//! The input is news from the container engine ([`News`]). The output is records: the description of a container
-//! (`info`), its events (`events`), and its samples at each measurement. This code reads the kernel's files, but it
-//! never waits and never sends requests to the engine. [`super::watcher`] sends them.
+//! The input is messages from the container engine ([`News`]). The output is records: the description of
+//! a container (`info`), its events (`events`), and its samples at each measurement. This code reads the
+//! kernel's files, but it never waits and never sends requests to the engine. All requests are sent by
+//! [`super::watcher`].
 //!
-//! An event is written before the first sample that shows its effect. This is possible because the event and the
-//! container's new state come in the same piece of news. If an event was missed because the engine was not available,
-//! it is derived from the container's changed state and written once. If the engine's own event arrives later, it is
-//! ignored.
+//! An event is written before the first sample that shows its effect. This is possible because the event
+//! and the container's new state come in the same message. If an event was missed because the engine was
+//! not available, it is derived from the container's changed state and written once. If the engine's own
+//! event arrives later, it is ignored.
 //!
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.
@@ -40,14 +41,15 @@ use crate::ticker::whole_ticks;
 /// The maximum number of containers that are watched: twenty times the usual number on one machine.
 pub const CONTAINERS_MAX: usize = 1024;
 
-/// How often a container's processes, throttling, pressure, swap use and restarts are written. These are five of its
-/// ten metrics, and they are not needed every second.
+/// The interval, in microseconds, for five of a container's ten metrics: process count, throttling,
+/// pressure, swap use and restarts. These metrics are not needed every second.
 const SELDOM_US: u64 = 5_000_000;
 
 /// A message with information from the container engine.
 #[derive(Debug)]
 pub enum News {
-    /// The current details of a container, and the event that caused the request for these details, if there is one.
+    /// The current details of a container. If an event caused the request for these details, that event is
+    /// included.
     Seen(Box<Details>, Option<Happening>),
     /// An event of a container without the container's details, because they were not requested or are not available.
     Happened(String, Happening),
@@ -55,7 +57,7 @@ pub enum News {
     Listed(HashSet<String>),
     /// The measurements of a container.
     Measured(String, Box<Stats>, Moment),
-    /// The container engine is not available, for this reason.
+    /// The container engine is not available. The string gives the reason.
     Lost(String),
 }
 
@@ -266,7 +268,8 @@ impl Containers {
         out.keep(&topics.info(), &presence(id, now.wall_ms, false));
     }
 
-    /// Makes room for a new container by removing the one that ended first. Returns whether a container was removed.
+    /// Makes room for a new container by removing the container that ended longest ago. Returns whether a
+    /// container was removed.
     fn leave_out_one_that_ended(&mut self, now: Moment, out: &mut Lines) -> bool {
         let ended = self.known.iter().filter(|(_, container)| !container.details.is_running());
         let first = ended.min_by_key(|(_, container)| container.details.finished_ms);

@@ -62,7 +62,8 @@ pub struct Details {
     pub exit_code: i64,
     /// Whether the container was killed for lack of memory.
     pub oom_killed: bool,
-    /// Whether the container's last end was requested, or an end is requested now; `None` if this is not known.
+    /// Whether the container's last end was requested, or a requested stop is in progress. `None` if this is
+    /// not known.
     pub on_purpose: Option<bool>,
     /// Whether the container was started with an interactive terminal (`docker run -it`).
     pub is_interactive: bool,
@@ -77,7 +78,8 @@ pub struct Details {
     /// The network that was requested for the container, as the container engine names it: `bridge`, `host`,
     /// `container:ID`.
     pub network_mode: String,
-    /// The last lines of the container's output before its last end; empty if they were not requested.
+    /// The last lines that the container printed before it most recently ended. Empty if the lines were not
+    /// requested.
     pub last_output: String,
 }
 
@@ -120,7 +122,8 @@ impl Details {
         self.state == RUNNING
     }
 
-    /// Returns the id of the container whose network this container was configured to join.
+    /// If this container was configured to join another container's network, returns the id of that other
+    /// container.
     #[must_use]
     pub fn joined_network(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
@@ -135,9 +138,9 @@ impl Details {
         self.state == "exited" && (self.oom_killed || !is_normal)
     }
 
-    /// Whether the container has failed: it is dead, is being restarted after a failure, or ended abnormally without a
-    /// request. If it is not known whether the end was requested, only a kill for lack of memory counts as a failure,
-    /// because users stop containers more often than containers crash unobserved.
+    /// Whether the container has failed: it is dead, is being restarted after a failure, or ended abnormally
+    /// without a request. If it is not known whether the end was requested, only a kill for lack of memory
+    /// counts as a failure. Any other such end is more likely a stop by a user than an unobserved crash.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {
@@ -176,7 +179,8 @@ impl Details {
             .with("limit_bytes", self.limit_bytes);
         let mut left = LABEL_BYTES_MAX;
         for (name, value) in self.labels.iter().filter(|(name, _)| is_told(name)) {
-            // The escaped length counts, because escaping may turn one byte into six (`\u0001`), although this is rare.
+            // The size limit applies to the length after JSON escaping, because in rare cases escaping turns one
+            // byte into six (`\u0001`).
             let escaped = serde_json::Value::from(value.as_str()).to_string().len();
             match left.checked_sub(name.len() + escaped + ",\"\":".len()) {
                 Some(rest) => left = rest,
@@ -202,7 +206,8 @@ pub fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
     Sample::new(wall_ms, present, "present").with("id", id)
 }
 
-/// Returns the number of a signal. Docker gives the signal's name, if any, and Podman its number.
+/// Parses a signal into its number. Docker gives a signal as a name, or leaves it empty. Podman gives it
+/// as a number.
 fn signal_number(signal: &str) -> i64 {
     let name = format!("SIG{}", signal.trim_start_matches("SIG"));
     let by_name = |_| name.parse().map(|signal: Signal| signal as i64);

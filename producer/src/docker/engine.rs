@@ -41,7 +41,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a reply. A list of a thousand containers takes about 2 MiB.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size of an event. An event contains labels, whose size is not limited.
+/// The maximum size of an event, in bytes. A limit is needed because an event contains the container's
+/// labels, which can have any size.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// The default TCP port of a container engine without TLS.
@@ -214,8 +215,8 @@ impl Engine {
         get(&self.address, &self.versioned(path)).await
     }
 
-    /// Returns the last output of a container between two moments. The result is empty if the container engine does not
-    /// provide the output, as with some logging drivers.
+    /// Returns the last lines that a container printed between `since_ms` and `until_ms`. The result is
+    /// empty if the container engine does not provide the output, as with some logging drivers.
     pub async fn last_output(&self, id: &str, since_ms: Option<u64>, until_ms: u64) -> String {
         let moment = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
         let since = since_ms.map_or_else(String::new, |ms| format!("&since={}", moment(ms)));
@@ -232,9 +233,9 @@ impl Engine {
         }
     }
 
-    /// Requests a stream of events. The stream begins at `since`, or now if `since` is `None`. Events that the
-    /// container engine no longer remembers are missing. The stream ends at `until`, or never if `until` is `None`.
-    /// Both are Unix times in nanoseconds.
+    /// Requests a stream of events. `since` and `until` are Unix times in nanoseconds. The stream begins at
+    /// `since`, or now if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes
+    /// past events only if the container engine still remembers them.
     ///
     /// # Errors
     /// When there is no reply.
@@ -269,7 +270,8 @@ pub struct Events {
 }
 
 impl Events {
-    /// Returns the next event. The call may be cancelled while it waits. The next call then continues where it stopped.
+    /// Returns the next event. This method is cancel safe: after a cancelled call, the next call continues
+    /// at the same point in the stream.
     ///
     /// # Errors
     /// When the stream ends or breaks, or contains something that is not an event.

@@ -1,5 +1,5 @@
-//! Events of containers, and each container's measurements of the last minute. These measurements are added to the
-//! event record when a container ends, and for some other events.
+//! Events of containers, and each container's measurements of the last minute. The measurements are
+//! attached to the record of a `die` event, and to the records of some other events.
 
 use std::collections::VecDeque;
 
@@ -13,9 +13,10 @@ const LAST_SAMPLES_MAX: usize = 60;
 /// The maximum age of the samples that are added to an event.
 const LAST_MS_MAX: u64 = 61_000;
 
-/// The filter for the container engine's events, with Docker's names and the names that Podman uses for the same
-/// events. In Docker, `health_status` matches all events whose names begin with this word. The filter mainly excludes
-/// `exec_…` events, because every health check causes three of them.
+/// The filter that selects the container engine's events. It lists each event under both its Docker name
+/// and its Podman name. In Docker, `health_status` matches all events whose names begin with this word.
+/// The main purpose of the filter is to exclude `exec_…` events, because every health check causes three
+/// of them.
 pub const FILTERS: &str = r#"{"type":["container"],"event":["create","start","kill","stop","die","died","oom","restart","destroy","remove","rename","update","pause","unpause","health_status"]}"#;
 
 /// The kind of a container's event.
@@ -96,8 +97,8 @@ pub enum Told<'a> {
     Die,
     /// The kernel killed a process of the container for lack of memory.
     Oom,
-    /// The container was restarted by a user or by the container engine. After a restart by the engine, this event is
-    /// written instead of `start`.
+    /// The container was restarted by a user or by the container engine. For a restart by the engine, the
+    /// producer writes this event instead of a `start` event.
     Restart,
     /// The container was removed.
     Destroy,

@@ -1,14 +1,16 @@
 //! Selects the containers to watch.
 //!
-//! A container is watched if it matches at least one `--include` pattern, or if there are no such patterns. It is not
-//! watched if it matches an `--exclude` pattern, or if its label `aklight.enable` is `false`. A pattern is compared
-//! with the container's name (`name=web-*`, or just `web-*`), its image (`image=nginx*`) or its labels (`label=key`,
-//! `label=key=value`). `*` matches any text.
+//! A container is never watched if it matches an `--exclude` pattern, or if its label `aklight.enable`
+//! is `false`. Any other container is watched if it matches at least one `--include` pattern, or if no
+//! `--include` pattern is given. A pattern is compared with the container's name (`name=web-*`, or just
+//! `web-*`), its image (`image=nginx*`) or its labels (`label=key`, `label=key=value`). `*` matches any
+//! text.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// The label that excludes a container from being watched if its value is `false`.
+/// The name of the label with which a container opts out. A container is not watched if this label is
+/// `false`.
 const ENABLE: &str = "aklight.enable";
 
 /// A pattern that a container may match.
@@ -53,7 +55,7 @@ impl FromStr for Pattern {
 /// The patterns that select the containers to watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// At least one of these patterns must match, if there are any.
+    /// A container must match at least one of these patterns, unless the list is empty.
     pub include: Vec<Pattern>,
     /// None of these patterns may match.
     pub exclude: Vec<Pattern>,

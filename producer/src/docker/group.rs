@@ -4,11 +4,12 @@
 //! has one folder for each controller, and often also the folder `unified`, which contains the pressure files.
 //! `mountinfo` is not used, because inside a container it shows that container's mounts and hides the host's paths.
 //!
-//! `/proc/PID/cgroup` of a container's first process names the container's group. If the producer runs in a control
-//! group name space of its own, the path may begin with `..`. The producer cannot use such a path, and searches the
-//! tree of groups for the container's id instead. Docker and Podman put the id into the folder's name, with cgroupfs
-//! and with systemd, below any parent. The path ends at the level that contains the id, because groups below that level
-//! are managed inside the container.
+//! The path of a container's group is in the file `/proc/PID/cgroup` of its first process. If the
+//! producer runs in its own cgroup namespace, the path may begin with `..`. The producer cannot use such
+//! a path, and searches the tree of groups for the container's id instead. Docker and Podman always put
+//! the id into the folder's name, whichever driver (cgroupfs or systemd) and parent group they use. The
+//! producer cuts the path after the folder that contains the id, because groups below that level are
+//! managed inside the container.
 //!
 //! Invariant: a group is used only if its path contains the container's id. Otherwise, the files of an unrelated
 //! process could be read: if the engine runs on another machine, its process ids belong to different processes on this
@@ -36,7 +37,8 @@ const SEARCH_GROUPS_MAX: usize = 20_000;
 #[derive(Debug)]
 pub struct Hierarchies {
     root: Root,
-    /// The hierarchies of version 1 of control groups: the controllers, as listed in the folder's name, and the folder.
+    /// The cgroup v1 hierarchies. Each entry holds the hierarchy's controllers, as listed in the name of its
+    /// folder, and the path of that folder.
     v1: Vec<(String, PathBuf)>,
     v2: Option<PathBuf>,
     machine_bytes: u64,
@@ -96,16 +98,16 @@ impl Hierarchies {
         let v2 = matches!(memory, Group::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Group, file: &str| open(group.folder().join(file));
-        // This is the control group with the CPU quota. In version 2 of control groups, the counters of the quota are
-        // in the same file as the CPU time, which is opened anyway.
+        // This is the control group with the CPU quota. With cgroup v2, no extra file is opened for the quota's
+        // counters, because they are in the same file as the CPU time.
         let quota = find("cpu");
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;
             Some((group, file))
         });
         let pids = find("pids");
-        // On a machine with version 1 of control groups, the pressure files can only be in an additional hierarchy of
-        // version 2, which has no controllers.
+        // Pressure files exist only in cgroup v2. So a cgroup v1 machine has them only if it also mounts a v2
+        // hierarchy, which then has no controllers.
         let unified = self.v2.as_ref().and_then(|point| self.folder(point, "", id, &told));
         let pressure = |what: &str| open(unified.as_ref()?.join(format!("{what}.pressure")));
         let network = PathBuf::from(format!("/proc/{pid}/net/dev"));
@@ -189,8 +191,8 @@ impl Hierarchies {
     }
 }
 
-/// Returns the path of a controller from the text of `/proc/PID/cgroup`. In version 2 of control groups, the
-/// controller's name is empty.
+/// Returns the path of the process's control group for `controller`, from the text of
+/// `/proc/PID/cgroup`. For cgroup v2, `controller` is empty.
 fn told_path<'a>(told: &'a str, controller: &str) -> Option<&'a str> {
     told.lines().find_map(|line| {
         let (names, path) = line.split_once(':')?.1.split_once(':')?;
@@ -198,7 +200,7 @@ fn told_path<'a>(told: &'a str, controller: &str) -> Option<&'a str> {
     })
 }
 
-/// Returns the path up to the folder whose name contains the container's id, without the leading slash.
+/// Cuts `path` after the folder whose name contains the container's id, and removes the leading slash.
 fn up_to_level_with<'a>(path: &'a str, id: &str) -> Option<&'a str> {
     let path = path.trim_start_matches('/');
     let end = path.find(id)? + id.len();

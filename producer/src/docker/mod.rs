@@ -1,5 +1,5 @@
-//! The container collector: a child process that watches the containers of a container engine (Docker or Podman), with
-//! one pipe to its parent.
+//! The container collector: a child process that watches the containers of a container engine (Docker or
+//! Podman). It sends its records to its parent through one pipe.
 //!
 //! ```text
 //!  engine ──replies, events──► watcher ──news──► containers ──lines──► pipe ──► parent
@@ -7,16 +7,16 @@
 //!  cgroup files, /proc ───────── each tick ──────────┘
 //! ```
 //!
-//! The engine's API provides the descriptions and the events of containers ([`engine`], [`watcher`]). The resource use
-//! of a container is read from the kernel's own files ([`group`], [`reading`]), because an engine needs many times the
-//! effort to provide the same values. The engine is asked for these values only if the files are not available (an
-//! engine on another machine). [`containers`] combines both sources and decides which records to write. [`pipe`] writes
-//! them.
+//! The engine's API provides the descriptions and the events of containers ([`engine`], [`watcher`]).
+//! The resource use of a container is read from the kernel's own files ([`group`], [`reading`]), because
+//! getting the same values through the engine is many times more expensive. The engine is asked for
+//! these values only if the files are not available (an engine on another machine). [`containers`]
+//! combines both sources and decides which records to write. [`pipe`] writes them.
 //!
-//! This is the only process of the producer with an async runtime. It needs one because a request to the engine must
-//! not delay a measurement, and because it uses an HTTP client library. The runtime is created after the fork and has
-//! one thread, and this process never forks. The parent has no runtime, because a process that forks must have no other
-//! threads.
+//! This is the only process of the producer with an async runtime. The runtime is needed by the HTTP
+//! client library, and it keeps requests to the engine from delaying measurements. The runtime is
+//! created after the fork and has one thread, and this process never forks. The parent has no runtime,
+//! because a process that forks must have no other threads.
 //!
 //! Invariants: the engine is never changed ([`engine`] can send only GET requests); a measurement never waits for a
 //! reply; when the engine is not available, measurements continue and the collector tries to connect again.
@@ -110,7 +110,8 @@ fn allow_open_files() {
     }
 }
 
-/// Watches and measures containers until the pipe has no reader, because the parent has died, and returns that error.
+/// Watches and measures containers until the parent dies. The pipe then has no reader, and the function
+/// returns the resulting error.
 async fn collect(
     watch: &Watch,
     clock: &SharedClock,

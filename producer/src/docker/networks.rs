@@ -4,26 +4,29 @@
 //! counted for any container. If several containers share a name space (a pod, `--network container:web`), their
 //! traffic is counted for only one of them, so that a sum includes it once.
 //!
-//! The configuration of a container is not enough to find its network. With `container:web`, the container `web` may
-//! itself use the machine's network. A container that is restarted gets a new network, but the containers that had
-//! joined its old network do not join the new one. Therefore, the name spaces are compared. Only privileged processes
-//! may read `/proc/PID/ns/net`, but every process may read `/proc/PID/net/dev`, which is one file (one inode) for all
-//! processes of a name space. If the processes are not visible (a container engine on another machine), only the
-//! configuration is used.
+//! The configuration of a container is not enough to find its network, for two reasons. First, with
+//! `container:web`, the container `web` may itself use the machine's network. Second, a restarted
+//! container gets a new network, but the containers that had joined its old network do not join the new
+//! one. So this module compares name spaces. It identifies them by the inode of `/proc/PID/net/dev`,
+//! which is the same for all processes of a name space. Every process may read that file, whereas
+//! `/proc/PID/ns/net` needs privileges. If the processes are not visible (a container engine on another
+//! machine), only the configuration is used.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::container::{Container, Network};
 
-/// The maximum length of a chain of containers that each join the network of the next.
+/// The maximum number of links that are followed when a container joins the network of a second
+/// container, which joins the network of a third, and so on.
 const JOINS_MAX: usize = 8;
 
 /// Returns the network of each running container, by id.
 #[must_use]
 pub fn networks(known: &BTreeMap<String, Container>) -> HashMap<String, Network> {
     let running = || known.iter().filter(|(_, container)| container.details.is_running());
-    // One container counts as the owner of each network. Containers that were not configured to join another
-    // container's network are preferred. Among equal candidates, the container that started first is the owner.
+    // One container is chosen as the owner of each network, and the network's traffic is counted only for
+    // the owner. Containers that were not configured to join another container's network are preferred.
+    // Among equal candidates, the container that started first is the owner.
     let mut owners: HashMap<String, (bool, Option<u64>, &str)> = HashMap::new();
     for (id, container) in running() {
         if let Some(space) = name_space(known, id, container) {
@@ -57,8 +60,8 @@ fn name_space(
     }
 }
 
-/// Returns the id of the container whose network the container `id` was configured to use. This may be `id` itself.
-/// Returns `None` for the machine's network.
+/// Follows the network configuration of the container `id`, and returns the id of the container that
+/// provides the network. This may be `id` itself. Returns `None` for the machine's network.
 fn requested<'a>(known: &'a BTreeMap<String, Container>, id: &'a str) -> Option<&'a str> {
     let mut id = id;
     for _ in 0..JOINS_MAX {

@@ -1,8 +1,9 @@
 //! Writes the records of the container collector into the pipe to its parent process.
 //!
-//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is full, the
-//! parent is given a moment to read. After that, the remaining samples are dropped and counted, because newer ones will
-//! follow. Events and `info` records would not be repeated, so they are kept and written first the next time.
+//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is
+//! full, the parent is given a moment to read. After that, the remaining samples are dropped and
+//! counted, because newer ones will follow. Events and `info` records are produced only once, so they
+//! are kept and are written first at the next attempt.
 //!
 //! Invariant: the kept records are written before any sample.
 
@@ -17,9 +18,9 @@ use tracing::warn;
 use crate::record::write_line;
 use crate::sample::Sample;
 
-/// How long each measurement waits for room in the pipe, in total. This is a tenth of the usual time between two
-/// measurements. If the parent process does not read the pipe, samples are therefore lost, but no measurement is
-/// skipped.
+/// The maximum total time, in milliseconds, that one measurement waits for room in the pipe. This is
+/// only a tenth of the usual interval between measurements. So if the parent process stops reading,
+/// samples are dropped, but the next measurement is still on time.
 const WAIT_MS_MAX: u64 = 100;
 
 /// The maximum number of lines that are kept while the parent process does not read the pipe. Each has at most 4 KiB.
@@ -57,7 +58,7 @@ impl Lines {
         self.ends.push(self.samples.len());
     }
 
-    /// Adds a line with the counters of this process.
+    /// Adds a line that reports this process's counters to the parent.
     pub fn count(&mut self, line: &[u8]) {
         self.samples.extend_from_slice(line);
         self.ends.push(self.samples.len());

@@ -1,7 +1,8 @@
 //! A request to the container engine for information about one container, and the reply.
 //!
-//! If a container ended abnormally before it was watched, the engine's past events show whether the end was requested.
-//! Docker remembers 256 events of all containers, until Docker is restarted.
+//! If a container ended abnormally before it was watched, the engine's past events show whether the end
+//! was requested. Docker remembers the last 256 events in total, for all containers together, and
+//! forgets them when it restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +15,16 @@ use super::events::{Action, FILTERS, Happening};
 use super::requests::Requests;
 use super::shapes::{Inspected, Stats};
 
-/// How long to wait for the next past event. If none arrives in this time, the container engine has sent all events
-/// that it remembers.
+/// The timeout for each event while the container engine replays past events. If no event arrives in
+/// this time, the engine is assumed to have sent all events that it remembers.
 pub const QUIET: Duration = Duration::from_millis(200);
 
 /// The maximum number of past events that are read. Docker remembers 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// The time after a container's end, in milliseconds, up to which its past events are read. If a stop caused the
-/// end, Docker reports the `stop` event some milliseconds after the end.
+/// The number of milliseconds by which a query for past events extends beyond the container's end. This
+/// margin is needed because Docker reports a `stop` event some milliseconds after the end that the stop
+/// caused.
 const STOP_AFTER_END_MS: u64 = 1_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -30,7 +32,7 @@ const NANOS_PER_MS: u64 = 1_000_000;
 /// A request for information about a container.
 #[derive(Debug, Clone)]
 pub enum EngineQuestion {
-    /// Requests the container's details. The event is the reason for the request, if there is one.
+    /// Requests the container's details. If an event caused the request, the value is that event.
     Describe(Option<Happening>),
     /// Requests the container's measurements.
     Measure,
@@ -87,15 +89,16 @@ async fn describe(
 ) -> Result<Tale, EngineError> {
     let inspected = engine.get::<Inspected>(&format!("/containers/{id}/json")).await?;
     let mut details = inspected.map(|inspected| Box::new(Details::new(inspected)));
-    // Past events are requested only if no event reported the end of the container. Otherwise, the events before the
-    // end have already shown whether it was requested.
+    // Past events are fetched only if no event reported the end of the container. If the end came as an
+    // event, the preceding events have already shown whether someone asked the container to stop.
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
         match end {
             // The exit code is taken from the event and not from the details, because the container may be running
             // again.
             Some(end) if with_output && end.action != Action::Die(Some(0)) => {
-                // If the container is running again, its start time is later than the reported end, and is ignored.
+                // The start time is ignored if it is later than the reported end, which happens if the container is
+                // running again.
                 let started_ms = details.started_ms.filter(|started| *started <= end.ts_ms);
                 details.last_output = engine.last_output(id, started_ms, end.ts_ms).await;
             }

@@ -46,7 +46,8 @@ pub struct Reading {
     pub pids: Option<u64>,
     /// The counters of the CPU quota.
     pub throttled: Option<Throttled>,
-    /// The percentages of the last ten seconds in which a task waited for CPU, memory and disks.
+    /// The pressure values for CPU, memory and disks. Each is the percentage of the last ten seconds in
+    /// which a task waited for that resource.
     pub pressure: [Option<f64>; 3],
     /// The number of bytes in swap space.
     pub swap: Option<u64>,
@@ -158,7 +159,8 @@ pub struct Gauges {
 }
 
 impl Gauges {
-    /// Returns the samples of a reading: the changes since the last one, and the current values.
+    /// Returns the samples for a reading. They give the changes of the counters since the previous reading,
+    /// and the current values.
     pub fn samples(&mut self, reading: Reading) -> Vec<(Metric, Sample)> {
         let now = reading.moment;
         let Limits { cpus: limit_cpus, pids: limit_pids, .. } = reading.limits;

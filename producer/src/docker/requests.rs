@@ -1,8 +1,8 @@
 //! Determines whether the end of a container was requested.
 //!
-//! The exit code is not enough. `docker stop` ends a program that ignores SIGTERM with 137, which is also the code
-//! after a kill for lack of memory. Other programs answer SIGTERM with 1, 2 or 143. The container engine's events show
-//! the difference. They come in this order:
+//! The exit code is not enough. `docker stop` ends a program that ignores SIGTERM with 137, which is
+//! also the code after a kill for lack of memory. Other programs answer SIGTERM with 1, 2 or 143. The
+//! container engine's events show whether the end was requested. They come in this order:
 //!
 //! | | Docker | Podman |
 //! |---|---|---|
@@ -22,13 +22,14 @@ const SIGINT: i64 = 2;
 const SIGKILL: i64 = 9;
 const SIGTERM: i64 = 15;
 
-/// The maximum time from a signal to the end of a container, if the end is to count as caused by the signal. It
-/// applies to signals that a program can handle. It is longer than `docker stop` and compose usually wait before
-/// they send SIGKILL.
+/// The maximum time, in milliseconds, that a container may take to end after a signal. A later end is
+/// not attributed to the signal. The limit applies only to signals that a program can handle. It is
+/// longer than the usual time that `docker stop` and compose wait before they send SIGKILL.
 const ANSWER_MS_MAX: u64 = 120_000;
 
-/// The maximum time between a `start` event and the `restart` event that belongs to it. Docker reports the `restart`
-/// right after the `start`. Podman reports it before the end of the container.
+/// The maximum time, in milliseconds, between a `start` event and a `restart` event of the same restart.
+/// Docker sends `restart` right after `start`. Podman sends `restart` earlier, before the container
+/// ends.
 const RESTART_AFTER_START_MS_MAX: u64 = 1_000;
 
 /// The requests to end a container since it was started.
@@ -38,7 +39,8 @@ pub struct Requests {
     ended: bool,
     /// The time of the last signal that asked the container to end, in Unix milliseconds.
     asked_ms: Option<u64>,
-    /// The last signal that does not ask a program to end, such as SIGHUP, and its time in Unix milliseconds.
+    /// The number and the time (in Unix milliseconds) of the last signal that was not a request to end, such
+    /// as SIGHUP.
     signal: Option<(i64, u64)>,
     started_ms: Option<u64>,
     /// Whether the container ended without an event from the container engine. Events about earlier requests may then
@@ -61,8 +63,8 @@ impl Requests {
                 self.signal = Some((signal, at_ms));
             }
             Action::Kill(_) => self.asked_ms = Some(at_ms),
-            // If requests caused the end, the container engine reports them before the `die` event. So no request is
-            // missing now.
+            // The container engine reports any requests to stop before it reports the `die` event. So once this
+            // event has arrived, no request can have been missed.
             Action::Die(_) => self.missed = false,
             _ => {}
         }
@@ -97,7 +99,7 @@ impl Requests {
                 Action::Die(code) => {
                     explained = requests.explain(code.unwrap_or_default(), happening.ts_ms);
                 }
-                // The event of a requested stop may come after the end that the stop caused.
+                // A `stop` event may arrive after the `die` event. It then shows that the preceding end was requested.
                 Action::Stop => explained = explained.map(|_| true),
                 _ => {}
             }
@@ -122,8 +124,8 @@ mod tests {
         Action::Die(Some(code))
     }
 
-    /// Returns whether the last end of a container with these events was requested. Each event has
-    /// its time in seconds after the first one.
+    /// Returns whether these events show that the container's last end was requested. Each event is paired
+    /// with its time, in seconds since the first event.
     fn asked(stop_signal: i64, events: &[(u64, Action)]) -> Option<bool> {
         let happening = |(seconds, action): &(u64, Action)| Happening {
             action: action.clone(),

@@ -36,8 +36,8 @@ impl Kept {
         Self { name: name.clone(), started_ms: *started_ms, on_purpose: *on_purpose }
     }
 
-    /// Adds to `details` the stored information on whether the container's last end was requested. Does nothing if the
-    /// container has been started again since then.
+    /// Copies the stored flag that says whether the container's last end was requested into `details`. Does
+    /// nothing if the container has been started again since that end.
     pub fn add_to(&self, details: &mut Details) {
         if details.started_ms == self.started_ms {
             details.on_purpose = details.on_purpose.max(self.on_purpose);
@@ -52,7 +52,8 @@ type Containers = BTreeMap<String, Kept>;
 #[derive(Debug)]
 pub struct Roster {
     path: PathBuf,
-    /// The containers that an earlier producer process stored in the file and that this process has not handled yet.
+    /// The containers that an earlier producer process stored in the file. Each is removed from this map
+    /// when this process handles it.
     before: Containers,
     written: Containers,
 }
@@ -72,7 +73,8 @@ impl Roster {
         self.before.remove(id)
     }
 
-    /// Removes and returns the containers of an earlier process that are not among `ids`.
+    /// Removes and returns the containers that an earlier process stored, except those whose ids are in
+    /// `ids`.
     pub fn take_missing(
         &mut self,
         ids: &HashSet<String>,

@@ -60,7 +60,8 @@ pub struct Listed {
     /// The names, each with a leading slash.
     #[serde(deserialize_with = "lenient")]
     pub names: Vec<String>,
-    /// The name of the image, or its id if the name now belongs to another image.
+    /// The name of the container's image. If that name now refers to another image, this is the image's id
+    /// instead.
     #[serde(deserialize_with = "lenient")]
     pub image: String,
     /// The state, as one word such as `running`.
@@ -72,9 +73,10 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// Whether the container may match the filter, so that its details must be requested. They are always requested if
-    /// the list gives only the image's id, because the image's name is then unknown. A name with a second slash, such
-    /// as `/db/web`, is the name of a link to the container and is ignored.
+    /// Returns whether the container may match the filter. If so, its details must be requested. The result
+    /// is always `true` if the list gives only the image's id, because the image's name is then unknown. A
+    /// container name with a second slash, such as `/db/web`, is ignored, because it names a link to the
+    /// container.
     #[must_use]
     pub fn may_fit(&self, filter: &Filter) -> bool {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
@@ -181,7 +183,7 @@ pub struct HostConfig {
     /// The period of the CPU quota in microseconds; 0 for the kernel's default.
     #[serde(deserialize_with = "lenient")]
     pub cpu_period: i64,
-    /// `host` for the machine's own network.
+    /// The container's network mode. It is `host` if the container uses the machine's own network.
     #[serde(deserialize_with = "lenient")]
     pub network_mode: String,
 }

@@ -10,14 +10,15 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// The longest prefix that is put before a topic of samples. The broker uses this prefix for records that summarize
-/// 30 days of samples. Topics of samples are kept short enough to leave room for the prefix.
+/// The longest prefix that is put before a sample topic. The broker uses this prefix for records that
+/// summarize 30 days of samples. Sample topics are kept short enough to leave room for the prefix.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length of the longest topic of a container, without the names of the producer and the container.
 const AROUND_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
 
-/// The number of digits of a container's id that are appended to its name if the name is truncated to fit a topic.
+/// The number of id digits in a truncated container name. If a name is too long for a topic, it is
+/// truncated and the first digits of the container's id are appended.
 const ID_DIGITS: usize = 12;
 
 /// The topics of a container's records.

@@ -1,4 +1,5 @@
-//! The watcher: connects to the container engine and passes on its events and descriptions of its containers.
+//! The watcher: connects to the container engine, and passes on the events and the descriptions of the
+//! containers.
 //!
 //! ```text
 //!  find a socket ──► ask for the version ──► open the event stream ──► list containers ──► pass on events, list again
@@ -8,22 +9,23 @@
 //!
 //! While there is no socket, the watcher looks for one every ten seconds.
 //!
-//! The stream of events is opened before the list of containers is requested, so that no change is missed between the
-//! two. After a lost connection, the stream continues where it ended, as far as the engine remembers its events. Past
-//! events that the engine sends at once are passed on before the list, because the list contains less detail. The list
-//! is requested again every half minute (with Podman, every three seconds) as a check: containers that are missing from
-//! it were removed, and the details of containers that appeared without an event are requested. These details decide
-//! whether a container is watched, because the list may name the same container or image differently.
+//! The stream of events is opened before the list of containers is requested, so that no change is
+//! missed between the two. After a lost connection, the stream continues where it ended, as far as the
+//! engine remembers its events. The past events that the engine replays are passed on before the list,
+//! because the list contains less detail. As a check, the list is requested again every half minute
+//! (with Podman, every three seconds). A container that is missing from the list is treated as removed.
+//! If a container appears in the list without an event, the watcher requests its details. The filter is
+//! applied to these details, because the list may give a different name for the container or its image.
 //!
 //! A container that the engine cannot describe is skipped and logged once, so that one broken container does not hide
 //! all others. The watcher requests the container's details again after the next list.
 //!
-//! Requests are sent one after the other, so that news is passed on in the order in which it happened. A request
-//! without a quick reply continues in the background, and the watcher sends requests about other containers in the
-//! meantime. The events of a container whose reply is missing are kept until the reply arrives, and the container does
-//! not count as removed if it is missing from a list.
+//! Requests are sent one after the other, so that changes are passed on in the order in which they
+//! happened. But a request without a quick reply continues in the background, and the watcher sends
+//! requests about other containers in the meantime. Until that reply arrives, the watcher holds back the
+//! container's events, and does not treat the container as removed even if a list omits it.
 //!
-//! The watcher only passes on news. [`super::containers`] receives it and decides what to do.
+//! The watcher only passes on messages. [`super::containers`] receives them and decides what to do.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -50,12 +52,14 @@ use crate::readings::Moment;
 /// How often the list of containers is requested even if no event arrives.
 const LIST_EVERY: Duration = Duration::from_secs(30);
 
-/// How often the list is requested from Podman, which often sends no event for a stop. The list shows the state
-/// `stopping` until the container has ended, which takes up to ten seconds if the container ignores SIGTERM.
+/// The interval at which the list of containers is requested from Podman. It is short because Podman
+/// often sends no event for a stop, so the stop must be detected from the state `stopping` in the list.
+/// That state lasts until the container has ended, which takes up to ten seconds if the container
+/// ignores SIGTERM.
 const LIST_EVERY_PODMAN: Duration = Duration::from_secs(3);
 
-/// How often the watcher looks for the socket of a container engine while there is none. An engine may be installed
-/// later.
+/// The interval at which the watcher looks for the socket of a container engine if it has found none. It
+/// keeps looking because an engine may be installed later.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// The pause before the first attempt to reconnect to a container engine. Each further pause is twice as long.
@@ -68,8 +72,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// hangs, not just one container.
 const SLOW_MAX: u32 = 3;
 
-/// How long the watcher waits for a reply before it sends requests about other containers. A container engine usually
-/// replies within milliseconds, and other containers must be measured every second.
+/// How long the watcher waits for a reply before it moves on to other containers. The wait is short
+/// because a container engine usually replies within milliseconds, and the other containers must be
+/// measured every second.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The maximum number of requests that wait for a reply in the background. The limit keeps requests from piling up at
@@ -237,9 +242,9 @@ impl<'a> Watcher<'a> {
         for _ in 0..PAST_EVENTS_MAX {
             let Ok(event) = timeout(QUIET, events.next()).await else { break };
             let event = event?;
-            // The stream starts with the newest event that was already handled, so that event is skipped. The times of
-            // events are compared only in this loop, because a container engine reports simultaneous events in any
-            // order and its clock may be set back.
+            // The stream repeats the newest event that was already handled, so that event is skipped by its
+            // timestamp. Timestamps are compared nowhere else, because a container engine reports simultaneous
+            // events in any order, and its clock may be set back.
             if Some(event.nanos()) > told {
                 self.heard_of(engine, &event).await?;
             }
@@ -345,7 +350,8 @@ impl<'a> Watcher<'a> {
         Ok(())
     }
 
-    /// Returns the container engine's answer about one container, or `None` if the error concerns only this container.
+    /// Returns the container engine's answer about one container. Returns `None` if the request failed with
+    /// an error that concerns only this container.
     fn unless_broken(
         &mut self,
         id: &str,
@@ -382,7 +388,7 @@ impl<'a> Watcher<'a> {
         let mut ids: HashSet<String> = listed.iter().map(|one| one.id.clone()).collect();
         self.described.retain(|id, _| ids.contains(id));
         self.passed_over.retain(|id| ids.contains(id));
-        // Requests about these containers still wait for a reply, so the containers do not count as removed.
+        // Containers with an unanswered request are added to the list, so that they are not treated as removed.
         ids.extend(self.aside.keys().cloned());
         // The list of container ids is reported before the details of new containers, because a new container may
         // have the name of a removed container.
@@ -396,7 +402,8 @@ impl<'a> Watcher<'a> {
             fits
         });
         listed.truncate(CONTAINERS_MAX + 1);
-        // The oldest container is described first. If it was renamed, a newer one may have taken its old name.
+        // The oldest container is described first. If it was renamed, it must release its old name before a
+        // newer container can be reported under that name.
         for one in listed.iter().rev() {
             if self.described.get(&one.id) != Some(&one.state) {
                 self.ask(engine, &one.id, EngineQuestion::Describe(None)).await?;

@@ -1,17 +1,19 @@
 //! Finds the control groups of this process, and determines whether they belong to a container.
 //!
-//! `/proc/self/cgroup` names the group of this process in each hierarchy. `/proc/self/mountinfo` shows where the
-//! hierarchies are mounted and which group is the root of each mount. There are three layouts: version 1 (one mount per
-//! controller), version 2 (one mount for all), and hybrid (version 1, with an additional empty version 2 for systemd).
-//! A controller is looked up in version 1 first, because version 2 lacks the controllers that are mounted in version 1.
+//! `/proc/self/cgroup` names the group of this process in each hierarchy. `/proc/self/mountinfo` shows
+//! where the hierarchies are mounted and which group is the root of each mount. There are three layouts:
+//! version 1 (one mount per controller), version 2 (one mount for all), and hybrid (version 1, with an
+//! additional empty version 2 for systemd). A controller is looked up in version 1 first, because a
+//! controller that is mounted in version 1 is not available in version 2.
 //!
 //! The group's folder is the mount point plus the group's path relative to the root of the mount. Inside a container,
 //! the path often names folders that only the host can see. The mount point itself is then the container's group.
 //!
-//! The process is in a container if the visible root group is not the machine's own, or if the path of its group
-//! contains the name of a container engine. The machine's root group is recognized by its files: the kernel creates
-//! some files only in that group, and others in every group but that one. `/.dockerenv` is not checked, because machine
-//! images made from container images keep it. If no groups are visible, the process is treated as if it were not in a
+//! The process is in a container if the visible root group is not the machine's own, or if the path of
+//! its group contains the name of a container engine. The machine's root group is recognized by its
+//! files: some files exist only in the root group, and other files exist in every group except the root
+//! group. `/.dockerenv` is not checked, because that file also exists on machines whose image was made
+//! from a container image. If no groups are visible, the process is treated as if it were not in a
 //! container, because it can only read the machine's files anyway.
 
 use std::path::{Path, PathBuf};
@@ -86,8 +88,8 @@ const ENGINES: [&str; 7] =
     ["docker", "libpod", "kubepods", "cri-containerd", "crio", "lxc", "garden"];
 
 impl Groups {
-    /// Finds the control groups of this process in the file tree below `root`. If a file is missing, the groups that
-    /// it would describe are treated as absent.
+    /// Finds the control groups of this process in the file tree below `root`. If one of the kernel's files
+    /// is missing, the groups that depend on that file are treated as absent.
     #[must_use]
     pub fn find(root: &Root) -> Self {
         let mounts = root.read("/proc/self/mountinfo").unwrap_or_default();
@@ -212,8 +214,9 @@ impl Places<'_> {
     }
 }
 
-/// Whether a part of a group's path belongs to a container engine, as `docker`, `docker-1a2b.scope` and
-/// `kubepods.slice` do. `docker.service` does not count, because it is the engine itself.
+/// Returns whether a component of a control group's path was created by a container engine for its
+/// containers. Examples are `docker`, `docker-1a2b.scope` and `kubepods.slice`. `docker.service` does
+/// not count, because it is the group of the engine itself.
 fn is_engines(level: &str) -> bool {
     let unit = Path::new(level).extension().is_some_and(|end| end == "service");
     !unit

@@ -27,7 +27,7 @@ pub struct CostReader {
 }
 
 impl CostReader {
-    /// Creates a reader of the processes in the `/proc` below `root`.
+    /// Creates a reader that uses the folder `/proc` below `root`.
     #[must_use]
     pub fn new(root: Root) -> Self {
         Self { root, last: None }
@@ -114,7 +114,7 @@ mod tests {
         tree.put("/proc/9/stat", &stat([4, 1, 0, 0]));
         tree.put("/proc/9/status", "Name:\tx\nVmRSS:\t 500 kB\n");
         let sample = reader.read(at(10), [9]).expect("read").expect("a sample");
-        // The processes used 145 - 120 ticks of 10 ms in 10 s.
+        // The total grew from 120 to 145 ticks in 10 s. A tick is 10 ms, so the CPU use is 2.5 percent.
         assert_eq!(sample.value(), 2.5);
         assert_eq!(sample.field("bytes"), Some(3500.0 * 1024.0));
     }

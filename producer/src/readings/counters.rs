@@ -1,9 +1,9 @@
 //! Counters: computes rates from counters that only grow.
 //!
-//! The kernel counts the bytes of each device from the time when the device appeared. A device that is new since the
-//! last reading adds nothing to the rates. Neither does a counter that is lower than before, because it has restarted.
-//! Otherwise a huge rate would appear. The other devices are not affected. [`Counters`] keeps the last reading of each
-//! device.
+//! The kernel counts the bytes of each device from the time when the device appeared. Two cases would
+//! produce a huge false rate: a device that is new since the last reading, and a counter that has
+//! restarted and so is lower than before. Such devices and counters add nothing to the rates. The other
+//! devices are still counted. [`Counters`] keeps the last reading of each device.
 
 use std::collections::HashMap;
 

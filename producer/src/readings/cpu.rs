@@ -1,12 +1,14 @@
 //! CPU: percent of one processor, as `docker stats` computes it.
 //!
-//! In a container, the value is the CPU time of its control group, divided by the time of all processors of the machine
-//! (busy and idle) in the same period, times the number of processors. On a machine, the busy time of its processors
+//! In a container, the value is `group time / total time × number of processors`, in percent. The group
+//! time is the CPU time of the container's control group. The total time is the busy and idle time of
+//! all processors of the machine in the same period. On a machine, the busy time of its processors
 //! replaces the group's time. Four busy processors are 400 percent.
 //!
-//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in processors. Without a quota, it is all
-//! processors of the machine. `limit_percent` is the value in percent of the limit. `usage_us` is the counter itself,
-//! for readers that compute their own rates. A limit by cpuset is ignored.
+//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in processors. Without a quota, it
+//! is all processors of the machine. `limit_percent` is the CPU use as a percentage of the limit.
+//! `usage_us` is the counter itself, for readers that compute their own rates. A limit by cpuset is
+//! ignored.
 
 use std::path::{Path, PathBuf};
 
@@ -78,7 +80,8 @@ impl CpuCounter {
 }
 
 impl CpuReader {
-    /// Creates a reader of the container if `groups` belong to one, or else of the machine.
+    /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
+    /// machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups) -> Self {
         let own = groups.container.then(|| groups.cpuacct.clone()).flatten();
@@ -121,8 +124,8 @@ pub fn quota_cpus(root: &Root, group: &Group) -> Option<f64> {
             Group::V2(_) => root.read(folder.join("cpu.max")).ok()?,
         };
         let mut numbers = text.split_ascii_whitespace().map(str::parse::<f64>);
-        // Without a quota, the value is "max" in version 2 of control groups, which is not a number, and -1 in version
-        // 1.
+        // If there is no quota, cgroup v2 writes "max" and cgroup v1 writes -1. The text "max" fails to parse as
+        // a number.
         let (Some(Ok(quota)), Some(Ok(period))) = (numbers.next(), numbers.next()) else {
             return Some(None);
         };
@@ -174,8 +177,9 @@ impl Machine {
     }
 
     fn parse(stat: &str) -> Option<Self> {
-        // The fields are user, nice, system, idle, iowait, irq and softirq, as `docker stats` adds them up. Steal is
-        // time that this machine did not get, and guest time is already part of user.
+        // The fields that are summed, as in `docker stats`: user, nice, system, idle, iowait, irq and softirq.
+        // Steal time is left out because this machine did not get that time. Guest time is left out because it
+        // is already part of user time.
         const FIELDS: usize = 7;
         const IDLE: usize = 3;
         const IO_WAIT: usize = 4;
@@ -240,8 +244,8 @@ mod tests {
         assert_eq!(sample.field("limit_percent"), Some(75.0));
     }
 
-    /// 256 processors count more nanoseconds in two and a quarter years than a 64-bit number can
-    /// hold.
+    /// With 256 processors, the total CPU time in nanoseconds overflows a 64-bit number after two and a
+    /// quarter years.
     #[test]
     fn a_large_machine_is_measured_however_long_it_runs() {
         const LONG: u64 = 1_844_674_407_370;

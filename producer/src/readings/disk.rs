@@ -7,9 +7,10 @@
 //! are already counted for the underlying devices.
 //!
 //! `fs_used_percent` describes the file system at `/`, or at `/var` if `/` is a read-only system image
-//! ([`super::file_systems`]). It is computed as by `df`: used blocks in percent of the sum of the used blocks and the
-//! blocks that an ordinary user may still fill. If the group does not count disk use (a rootless container engine
-//! without the io controller), the sample has no counters and its value is 0.
+//! ([`super::file_systems`]). It is computed as by `df`: `used / (used + available)` in percent, where
+//! `available` is the number of blocks that an ordinary user may still fill. If the group does not count
+//! disk use (a rootless container engine without the io controller), the sample has no counters and its
+//! value is 0.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -45,7 +46,8 @@ pub struct DiskReader {
 }
 
 impl DiskReader {
-    /// Creates a reader of the container if `groups` belong to one, or else of the machine.
+    /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
+    /// machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups, disks: Disks) -> Self {
         let is_wanted = disks.home().is_some_and(|(point, _)| disks.wants(point));
@@ -99,7 +101,8 @@ fn group_bytes(root: &Root, group: &Group) -> Result<Option<Devices>, ReadError>
     Ok(Some(parse(group, &root.read(path)?)))
 }
 
-/// Returns the path of the file that counts the bytes that a control group reads and writes, if there is one.
+/// Returns the path of the file that counts a control group's disk traffic, or `None` if there is no
+/// such file.
 #[must_use]
 pub fn group_file(root: &Root, group: &Group) -> Option<PathBuf> {
     // The recursive file is missing on kernels before 4.17.
@@ -182,9 +185,10 @@ fn machine_bytes(root: &Root) -> Result<Devices, ReadError> {
         .collect())
 }
 
-/// Whether a device of the machine is counted. Partitions are not counted. The kernel lists them in their disk's folder
-/// and not in `/sys/block`. Devices that are built from other devices are not counted either. The kernel lists the
-/// underlying devices in `slaves`.
+/// Returns whether a device is a whole disk, whose traffic is counted. Partitions are excluded: they are
+/// recognized because they have no folder directly in `/sys/block`, only one inside their disk's folder.
+/// Devices that are built from other devices are excluded too: they are recognized by the entries in
+/// their folder `slaves`.
 fn is_whole_disk(root: &Root, device: &str) -> bool {
     const NO_DISKS: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
     let numbered = |kind: &str| {

@@ -36,7 +36,7 @@ use crate::sample::Sample;
 /// The maximum number of file systems that are measured. Mount points are easy to create, and each has its own topic.
 const FILE_SYSTEMS_MAX: usize = 64;
 
-/// The file system types that are on disks although their source is not a device file.
+/// The types of file systems that are stored on a disk, although their mount source is not a device file.
 const TYPES_ON_DISKS: [&str; 3] = ["zfs", "ubifs", "jffs2"];
 
 /// The files that a container engine mounts into a container. They are stored on the same disk as the container's root.
@@ -105,7 +105,7 @@ struct Mount {
 pub struct Space {
     /// Bytes in use.
     pub used: u64,
-    /// The bytes in use plus the bytes that an ordinary user may still fill. `df` computes percentages of this sum.
+    /// The bytes in use plus the bytes that an ordinary user may still fill. `df` treats this sum as 100 %.
     pub whole: u64,
     /// The percentage of inodes in use, or `None` if the file system does not report them.
     pub inodes_percent: Option<f64>,
@@ -173,7 +173,8 @@ impl Disks {
 }
 
 impl Choice {
-    /// Whether a mount is measured. `usually` is the default, which applies if the user gave no include patterns.
+    /// Whether a mount is measured. `usually` says whether the mount is measured by default. It applies only if
+    /// the user gave no include patterns.
     fn takes(&self, mount: &Mount, usually: bool) -> bool {
         let is_included = if self.include.is_empty() { usually } else { mount.fits(&self.include) };
         is_included && !mount.fits(&self.exclude)
@@ -243,8 +244,8 @@ impl FileSystems {
     }
 }
 
-/// Returns how full the file system mounted at a path is. Returns `None` if the mount is not visible at the path. The
-/// path then belongs to the file system of the parent folder.
+/// Returns how full the file system at the mount point `path` is. Returns `None` if the mount is not visible
+/// to this process, because `path` then belongs to the file system of its parent folder.
 fn visible(path: &Path) -> Option<Space> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let above = path.parent().map(device);

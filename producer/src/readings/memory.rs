@@ -1,10 +1,11 @@
 //! Memory: percent of the limit, as `docker stats` computes it.
 //!
-//! In a container, the value is the memory of its group without the inactive file cache, in percent of the group's
-//! limit. The kernel reclaims this cache whenever it needs to (`inactive_file` in version 2, `total_inactive_file` in
-//! version 1). The cache is subtracted only if it is smaller than the use. Without a limit, or with a limit above the
-//! machine's memory, the value is in percent of the machine's memory. On a machine, the value is all memory except the
-//! available memory, in percent of all memory.
+//! In a container, the value is the memory use of the container's control group, in percent of the group's
+//! limit. The inactive file cache (`inactive_file` in cgroup version 2, `total_inactive_file` in version 1)
+//! is subtracted from the use, because the kernel reclaims this cache whenever it needs to. The cache is
+//! subtracted only if it is smaller than the use. Without a limit, or with a limit above the machine's
+//! memory, the value is in percent of the machine's memory. Outside a container, the value is the machine's
+//! total memory minus its available memory, in percent of the total.
 //!
 //! `rss_bytes` is the memory that is not backed by a file: `anon`, `total_rss`, or `AnonPages`.
 
@@ -99,9 +100,10 @@ pub fn has_swap(root: &Root) -> bool {
     root.read("/proc/swaps").is_ok_and(|text| text.lines().count() > 1)
 }
 
-/// Returns the memory limit of a control group, in bytes: the lowest of its own limit, the limits of the groups above
-/// it, and the machine's memory. If a group has no limit, its file contains "max" in version 2, which is not a number,
-/// and a number above any machine's memory in version 1. The root group of a hierarchy has no such file.
+/// Returns the memory limit of a control group, in bytes: the lowest of its own limit, the limits of the
+/// groups above it, and the machine's memory. If a group has no limit, its limit file contains "max" in
+/// cgroup version 2, which does not parse as a number. In version 1, the file then contains a number that
+/// exceeds any machine's memory. The root group of a hierarchy has no limit file.
 #[must_use]
 pub fn limit_bytes(root: &Root, group: &Group, machine_bytes: u64) -> u64 {
     let file = match group {
@@ -113,7 +115,8 @@ pub fn limit_bytes(root: &Root, group: &Group, machine_bytes: u64) -> u64 {
 }
 
 impl MemoryReader {
-    /// Creates a reader of the container if `groups` belong to one, or else of the machine.
+    /// Creates a reader. It measures the container if the control groups in `groups` belong to a container.
+    /// Otherwise it measures the machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups) -> Self {
         Self { root, group: groups.container.then(|| groups.memory.clone()).flatten() }

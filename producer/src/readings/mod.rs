@@ -81,13 +81,14 @@ impl Root {
         Self(folder.to_owned())
     }
 
-    /// Returns the path below this root for an absolute path.
+    /// Converts an absolute path into the corresponding path below this root.
     #[must_use]
     pub fn path(&self, absolute: &Path) -> PathBuf {
         self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
     }
 
-    /// Returns the host's name if this root is a folder in which another host's files are mounted.
+    /// Returns the host name from `/etc/hostname` below this root. Returns `None` if this root is `/`, and not
+    /// a folder in which a host's files are mounted.
     #[must_use]
     pub fn host_name(&self) -> Option<String> {
         if self.0 == Path::new("/") {
@@ -114,7 +115,7 @@ impl Root {
     pub fn folders(&self, absolute: &Path) -> Vec<String> {
         let Ok(entries) = std::fs::read_dir(self.path(absolute)) else { return Vec::new() };
         let folder = |entry: std::fs::DirEntry| {
-            // A link counts as its target, because `cpuacct` is often a link to `cpu,cpuacct`.
+            // Symbolic links are followed, because `cpuacct` is often a link to `cpu,cpuacct`.
             let kind = entry.file_type().ok()?;
             let is_folder = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
             is_folder.then(|| entry.file_name().into_string().ok()).flatten()
@@ -139,8 +140,8 @@ impl Root {
     }
 }
 
-/// Returns the number after `name` in a file of `name value` lines (`memory.stat`, `cpu.stat`, and `meminfo`, where the
-/// colon is part of the name).
+/// Returns the number after `name` in a file of `name value` lines, such as `memory.stat`, `cpu.stat` or
+/// `meminfo`. For `meminfo`, `name` must include the colon.
 pub(crate) fn value_of(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace();

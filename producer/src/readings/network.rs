@@ -27,8 +27,9 @@ const INTERFACES: &str = "/sys/class/net";
 pub const FIELDS: [&str; 6] =
     ["rx_bytes", "tx_bytes", "rx_errors", "tx_errors", "rx_dropped", "tx_dropped"];
 
-/// The columns of the counters in [`FIELDS`], after the colon behind an interface's name. The first eight columns are
-/// for received data, the next eight for sent data (proc(5)).
+/// The column of each counter of [`FIELDS`] in a line of `/proc/net/dev`. Columns are counted from the colon
+/// that follows the interface's name. The first eight columns are for received data, the next eight for sent
+/// data (proc(5)).
 const COLUMNS: [usize; FIELDS.len()] = [0, 8, 2, 10, 3, 11];
 
 /// The counters that [`FIELDS`] names, by interface.
@@ -46,7 +47,8 @@ pub struct NetworkReader {
 }
 
 impl NetworkReader {
-    /// Creates a reader of the container if `groups` belong to one, or else of the machine.
+    /// Creates a reader. It measures the container if the control groups in `groups` belong to a container.
+    /// Otherwise it measures the machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups) -> Self {
         let dev = if root.host_name().is_some() { DEV_OF_HOST } else { DEV };
@@ -81,7 +83,7 @@ impl NetworkReader {
             let look_up = |name| self.root.has(&Path::new(INTERFACES).join(name).join("device"));
             self.has_device = interfaces.keys().map(|name| (name.clone(), look_up(name))).collect();
         }
-        // Some virtual machines have no interface with a device. All of their interfaces count.
+        // Some virtual machines have no interface with a device. On such a machine, all interfaces are kept.
         if self.has_device.values().any(|has| *has) {
             interfaces.retain(|name, _| self.has_device.get(name) == Some(&true));
         }

@@ -1,25 +1,27 @@
 //! The spool: stores samples on disk while no broker accepts them.
 //!
-//! The spool is a folder of files, which are called segments. Each segment is named by its first sequence and by the
-//! sender ([`crate::sender`]) of its records: `00000000000000000001.NAME.RANDOM.spool`. Records are added to the newest
-//! segment. Segments are read as a whole, the oldest first. A segment is deleted when a broker has answered for every
-//! record in it. No file is therefore ever rewritten, and the segments that are left after a restart contain records
-//! that may not have been stored. If only a part of a segment was sent before the restart, the segment is sent again
-//! from its start. The broker recognizes the repeated records by their sequences, as long as these lie within its
-//! window, the range of sequences that it remembers. [`SEGMENT_SPAN_MAX`] and the outbox's own limit ensure that they
-//! do.
+//! The spool is a folder of files, which are called segments. Each segment is named by its first sequence
+//! number and by the sender ([`crate::sender`]) of its records: `00000000000000000001.NAME.RANDOM.spool`.
+//! Records are added to the newest segment. Segments are read as a whole, the oldest first. A segment is
+//! deleted when a broker has answered for every record in it. No file is therefore ever rewritten, and the
+//! segments that are left after a restart contain records that may not have been stored.
+//!
+//! If only a part of a segment was sent before the restart, the segment is sent again from its start. The
+//! broker recognizes the repeated records by their sequence numbers, but it remembers only a window of recent
+//! numbers. [`SEGMENT_SPAN_MAX`] and the outbox's own limit keep the repeated records within this window.
 //!
 //! ```text
 //!  append ──► newest segment … oldest segment ──load_next──► sent, waiting for answers ──done──► deleted
 //! ```
 //!
-//! If there is no room for a new record, the oldest segments are deleted, and their unsent records are counted as lost.
+//! If there is no room for a new record, the oldest segments are deleted, and their unsent records are
+//! counted as lost.
 //!
-//! Invariants: segments are sorted and their sequences do not overlap; `bytes` is the sum of their sizes and never
-//! above the limit; only one process at a time uses the folder (a lock file).
+//! Invariants: segments are sorted and their sequences do not overlap; `bytes` is the sum of their sizes and
+//! never above the limit; only one process at a time uses the folder (a lock file).
 //!
-//! The spool does not call fsync, because the producer's loop must not wait for the disk. The samples survive a crash
-//! of the producer, but not a crash of the machine.
+//! The spool does not call fsync, because the producer's loop must not wait for the disk. The samples survive
+//! a crash of the producer, but not a crash of the machine.
 
 mod segment;
 
@@ -36,22 +38,24 @@ use self::segment::{SegmentWriter, frame};
 use crate::docker::roster;
 use crate::outgoing::Outgoing;
 
-/// The maximum difference between the sequence numbers in one segment (a file of the spool). A broker detects
-/// duplicates only within a window of recent sequence numbers, and this limit is about half of that window. A restart
-/// resends a segment from its start. The other half of the window is for the records that were sent and not yet
-/// answered ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]).
+/// The maximum difference between the sequence numbers in one segment (a file of the spool). After a restart,
+/// a segment is resent from its start, but a broker detects duplicates only within a window of recent sequence
+/// numbers. This limit is therefore about half of that window. The other half is for the records that were
+/// sent and not yet answered ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]).
 pub const SEGMENT_SPAN_MAX: u64 = 4000;
 
 /// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
 /// memory at once.
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
-/// The lowest size limit of a segment file, so that a small spool does not use one file per sample.
+/// The minimum size that a segment file may reach before a new file is started. Without this minimum, a small
+/// spool would use one file per sample.
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
 /// The minimum number of segment files in a full spool. Deleting one file therefore removes at most about an eighth of
 /// the samples.
 const SEGMENTS_MIN: u64 = 8;
 
-/// The lowest size limit of a spool: eight segment files of the smallest size.
+/// The smallest allowed capacity of a spool, in bytes. It is enough for eight segment files of the minimum
+/// size.
 pub const SPOOL_BYTES_MIN: u64 = SEGMENTS_MIN * SEGMENT_BYTES_MIN;
 
 const EXTENSION: &str = "spool";
@@ -292,8 +296,8 @@ impl Spool {
             let path = self.folder.join(file_name(segment.first, to));
             match fs::rename(&segment.path, &path) {
                 Ok(()) => segment.path = path,
-                // The file keeps the old sender name. After a restart, brokers may therefore store some of its records
-                // a second time.
+                // The rename failed, so the file keeps the old sender name. After a restart, brokers may
+                // therefore store some of its records a second time.
                 Err(error) => warn!("{} cannot be renamed: {error}", segment.path.display()),
             }
             segment.sender = to.clone();
@@ -344,7 +348,8 @@ impl Spool {
         if let Some(segment) = self.segments.remove(at)
             && let Err(error) = fs::remove_file(&segment.path)
         {
-            // The segment will be sent again after a restart, and the broker will recognize the repeated records.
+            // A segment that cannot be removed does no harm. It is sent again after a restart, and the
+            // broker recognizes the repeated records.
             warn!("{} cannot be removed: {error}", segment.path.display());
         }
     }

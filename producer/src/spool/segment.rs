@@ -81,7 +81,7 @@ pub(super) fn frame(record: &Outgoing) -> Vec<u8> {
 pub(super) struct Content {
     /// The complete records.
     pub(super) records: Vec<Outgoing>,
-    /// The number of bytes after the complete records that are not a valid record.
+    /// The number of bytes at the end of the file that do not form a valid record.
     pub(super) damaged_bytes: usize,
 }
 

@@ -17,7 +17,8 @@ fn docker(args: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// Returns whether no container can be created here, and prints the reason.
+/// Returns true if the test must be skipped because no container can be created on this machine.
+/// Prints the reason in that case.
 fn skipped() -> bool {
     match docker(&["image", "inspect", "--format", "{{.Id}}", IMAGE]) {
         Ok(_) => false,
@@ -209,7 +210,7 @@ fn what_somebody_asked_for_is_no_failure_and_a_crash_after_a_harmless_signal_is_
     let broker = FakeBroker::start();
     let _producer = watching(&broker, folder.path());
     // The first process of a container ignores SIGTERM unless it handles the signal. So all these
-    // containers end with exit code 137.
+    // containers are ended by SIGKILL, which gives exit code 137.
     let run = |what| Container::run(what, &[], "sleep 600");
     let asked = [
         (run("stop"), &["stop", "--time=1"][..]),

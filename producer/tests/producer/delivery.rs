@@ -14,9 +14,9 @@ const METRICS: [&str; 4] = ["cpu", "memory", "disk", "network"];
 /// The interval at which the producers in these tests measure.
 const INTERVAL_MS: u64 = 200;
 
-/// The gap between two consecutive samples from which the tests assume that samples were lost. It
-/// means that three samples in a row are missing. A smaller gap can occur when a busy machine wakes
-/// the collector late.
+/// If the time between two consecutive samples reaches this limit, the tests assume that samples
+/// were lost. The limit corresponds to three missing samples in a row. A smaller gap can occur
+/// when a busy machine wakes the collector late.
 const HOLE_MS: u64 = 4 * INTERVAL_MS;
 
 fn now_ms() -> u64 {
@@ -37,9 +37,9 @@ fn wait_for_after(broker: &FakeBroker, ts: u64) {
     }
 }
 
-/// Checks the records of several producer processes that ran one after the other. `processes` is
-/// their number. Each process's samples must have arrived exactly once, without a gap before its
-/// last sample.
+/// Checks the records of producer processes that ran one after the other. `processes` is the
+/// number of these processes. Every sample must have arrived exactly once, and the sequence
+/// numbers of each process must have no gaps.
 fn check_all_once(records: &[Stored], processes: usize) {
     let mut sequences = BTreeMap::<&str, Vec<u64>>::new();
     for record in records {
@@ -51,7 +51,7 @@ fn check_all_once(records: &[Stored], processes: usize) {
         let counted = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
         assert!(counted, "a sequence is missing: {sequences:?}");
     }
-    // Rollups are left out, because a minute in which a producer was restarted has two of them.
+    // Rollups are left out, because a minute in which a producer was restarted has two rollups.
     let samples = || records.iter().filter(|record| record.topic.starts_with("metrics/"));
     let measured: HashSet<_> = samples().map(|r| (r.topic.clone(), r.ts())).collect();
     assert_eq!(measured.len(), samples().count(), "a sample came under two sequences");
@@ -318,8 +318,8 @@ fn a_long_backlog_is_sent_once_in_order_though_all_die_midway() {
     check_spooled(&broker, SPOOLED);
 }
 
-/// Fills a spool folder as earlier releases did, without the senders' names in the names of the
-/// files.
+/// Fills a spool folder in the format of earlier releases, whose file names contain no sender
+/// name.
 fn spool(folder: &Path, records: usize) {
     let mut spool = Spool::open(folder, 64 << 20, "p1").expect("a spool");
     for n in 1..=records as u64 {

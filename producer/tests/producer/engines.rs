@@ -8,8 +8,8 @@ use crate::support::{FakeBroker, FakeEngine, Producer, event, wait_until};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
-/// Returns the version information of Docker 29. The oldest API version that it supports is newer
-/// than the newest one of Docker 20.
+/// Returns the version information of Docker 29. Docker 29 no longer supports any of the API
+/// versions that Docker 20 supports.
 fn docker_29() -> Value {
     json!({"Version": "29.0.1", "ApiVersion": "1.52", "MinAPIVersion": "1.44",
         "Components": [{"Name": "Engine", "Version": "29.0.1"}]})
@@ -28,7 +28,8 @@ struct Scene {
 }
 
 impl Scene {
-    /// Starts a broker, and a container engine with this version information and no container.
+    /// Starts a broker and a fake container engine. The engine reports `version` and has no
+    /// containers.
     fn of(version: Value) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let engine = FakeEngine::start(folder.path(), version);
@@ -138,8 +139,8 @@ fn an_end_by_podmans_words_is_told_and_its_nulls_are_understood() {
     scene.wait_for("info/docker/p1/web", |info| info["value"] == 0);
 }
 
-/// Returns the field `failed` of the first `die` event and of the first state sample with this exit
-/// code.
+/// Finds the first `die` event and the first state sample that have `exit_code`. Returns the field
+/// `failed` of each.
 fn failure(scene: &Scene, exit_code: i64) -> (Value, Value) {
     let die = scene.wait_for("events/docker/p1/web", |event| event["exit_code"] == exit_code);
     let state =
@@ -375,8 +376,8 @@ fn one_that_the_engine_cannot_tell_of_is_passed_over_and_others_are_watched() {
 fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     let scene = Scene::of(docker_29());
     let Scene { engine, broker, .. } = &scene;
-    // The container engine never sends the description of one container, and never the measurements
-    // of another.
+    // The container engine never answers two requests: the request for the description of one
+    // container, and the request for the measurements of another container.
     engine.put("aaaa", "hangs", json!({}));
     engine.hang("/containers/aaaa/json");
     engine.put("bbbb", "half", json!({}));

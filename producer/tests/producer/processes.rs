@@ -69,7 +69,8 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut producer = Producer::start("127.0.0.1:1", folder.path());
     let collectors = producer.collectors();
-    // A suspended collector cannot notice that its pipe is closed. It must still end.
+    // A suspended collector cannot notice that its pipe is closed, but it must still end when its
+    // parent is killed.
     send(collectors[0], Signal::SIGSTOP);
     producer.kill();
     for pid in collectors {
@@ -97,7 +98,8 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
     let broker = FakeBroker::start();
     let mut producer = Producer::start(&broker.address(), folder.path());
     let collectors = producer.collectors();
-    // The terminal sends the signal to the whole process group. Here the parent gets it last.
+    // A terminal sends the signal to the whole process group. This test signals the collectors
+    // first and the parent last.
     collectors.into_iter().for_each(|pid| send(pid, Signal::SIGINT));
     for metric in ["cpu", "memory"] {
         let seen = broker.records_of(metric).len();

@@ -73,7 +73,7 @@ fn say(waits_for: &Audit, text: String) {
     *waits_for.lock() = text;
 }
 
-/// Sends one record for each key through this broker.
+/// Sends one record for each key through `broker`.
 async fn probe(kit: &mut Kit, broker: u64) -> Result<(), Lost> {
     let mut connection = Connection::to(kit, broker).ok_or(Lost)?;
     for key in 1..=KEYS {

@@ -47,7 +47,7 @@ impl Connection {
         Self::to(kit, broker)
     }
 
-    /// Connects to this broker.
+    /// Connects to the broker with the number `broker`.
     pub fn to(kit: &Kit, broker: u64) -> Option<Self> {
         let (stream, life) = kit.gates.connect(broker)?;
         Some(Self {

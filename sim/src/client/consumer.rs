@@ -32,7 +32,8 @@ struct Session {
     connection: Connection,
     /// The last record of each partition that was received and not yet acknowledged.
     newest: BTreeMap<PartitionId, Seen>,
-    /// The acknowledgements that no PONG has confirmed yet.
+    /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by answering a PING
+    /// with a PONG.
     acked: Vec<(PartitionId, Offset)>,
     /// The PINGs without an answer: each token, with the acknowledgements that its PONG will confirm.
     asked: Vec<(u64, Vec<(PartitionId, Offset)>)>,
@@ -57,7 +58,8 @@ pub async fn consume(consumer: Consumer, mut kit: Kit) {
             asked: Vec::new(),
             tokens: 0,
         };
-        // The error is ignored, because an acknowledgement without a PONG counts as unconfirmed in any case.
+        // The error is ignored. However the session ends, the consumer treats an acknowledgement as
+        // unconfirmed unless the broker has confirmed it with a PONG.
         let _ = session.run().await;
         kit.dice = session.kit.dice;
         kit.pause_ms(10, 500).await;

@@ -42,7 +42,8 @@ struct Run {
     last_acked: Option<Pending>,
 }
 
-/// Produces records until the simulation tells clients to stop, and no record is left that must be repeated.
+/// Produces records until the simulation tells clients to stop. Returns when no record needs to be resent
+/// any more.
 pub async fn produce(producer: Producer, kit: Kit) {
     let progress = kit.progress.clone();
     let mut run = Run { producer, kit, sequence: 0, again: VecDeque::new(), last_acked: None };
@@ -88,8 +89,8 @@ impl Run {
             }
             let burst = self.kit.dice.between(1, 8).min(PIPELINE_MAX - sent.len() as u64);
             let batch: Vec<_> = (0..burst).filter_map(|_| self.next(&connection)).collect();
-            // The records count as sent before the first byte is written, because they may arrive even if sending
-            // fails.
+            // The records are added to `sent` before the first byte is written, because they may reach the
+            // broker even if sending fails.
             sent.extend(batch.iter().copied());
             self.send(&mut connection, &batch).await?;
             let leave = self.kit.dice.below(PIPELINE_MAX / 2);

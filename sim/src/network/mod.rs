@@ -61,7 +61,7 @@ pub(crate) struct Station {
     handler: Arc<dyn PeerHandler>,
 }
 
-/// The counts of what the network delivered and what it did not.
+/// Statistics of the network: counts of successful and failed deliveries.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Carried {
     /// The number of messages that arrived.
@@ -121,7 +121,8 @@ impl Net {
         life
     }
 
-    /// Removes a broker that has died. Its connections break, and the other ends learn of it a little later.
+    /// Removes a broker that has died. Its connections break, and the other brokers notice the break a little
+    /// later.
     pub fn leave(&self, broker: u64) {
         let gone = {
             let mut inner = self.inner.lock();

@@ -65,7 +65,8 @@ impl<T> Pipe<T> {
             match self.flight.pop_front() {
                 Some((_, Item::Data(data, permit))) => {
                     if let Some(into) = &self.into {
-                        // The send fails if the receiver no longer exists, which is detected elsewhere.
+                        // The send fails if the receiver no longer exists. The error is ignored, because
+                        // other code detects that case.
                         let _ = into.send((data, permit));
                     }
                 }

@@ -21,13 +21,13 @@ use super::pipe::{Item, Pipe};
 use super::{Delivery, Inner, Net, note};
 use crate::trace::Trace;
 
-/// The maximum number of messages, in each direction of a stream, that are in transit or not yet taken by the receiver.
-/// It corresponds to a window of HTTP/2 and the kernel's buffers.
+/// The maximum number of unread messages in each direction of a stream, including the messages in transit.
+/// The limit simulates the flow-control window of HTTP/2 and the kernel's buffers.
 const WINDOW: usize = 32;
 
-/// The range of the time for which a broker keeps a stream open while the network is cut, in microseconds. The minimum
-/// simulates a lost connection that is detected at once. The maximum simulates a keepalive that times out (10 s plus
-/// 5 s).
+/// The minimum and maximum time that a broker keeps a stream open while the network is cut, in microseconds.
+/// The minimum simulates a lost connection that is detected at once. The maximum simulates a keepalive that
+/// times out (10 s plus 5 s).
 const PATIENCE_US: (u64, u64) = (500_000, 15_000_000);
 
 /// The open streams.
@@ -132,7 +132,7 @@ impl Net {
         Ok(answers.boxed())
     }
 
-    /// Gives a stream that has arrived to the broker that receives it.
+    /// Passes a newly opened stream to the receiving broker.
     pub(super) fn serve(&self, opened: Opened) {
         let Opened { id, to, messages } = opened;
         let Some((runtime, handler)) = self.station(to) else { return };
@@ -277,7 +277,8 @@ impl Inner {
     ) -> Option<Delivery> {
         let (from, to) = (stream.from, stream.to);
         let (there_cut, back_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
-        // TCP needs both directions, because data that goes one way is acknowledged on the other.
+        // A cut in either direction stops the stream, because TCP sends data in one direction and
+        // acknowledgements in the other.
         let is_cut = there_cut || back_cut;
         stream.cut_since_us = is_cut.then(|| stream.cut_since_us.unwrap_or(now_us));
         let mut opened = None;
@@ -330,8 +331,9 @@ impl Inner {
         Some(Delivery::Stream(Opened { id, to: stream.to, messages: received(messages) }))
     }
 
-    /// Breaks the stream for the sender or the receiver when that end detects the failure. An end detects it when the
-    /// notice from the other end arrives, or when the network has been cut for longer than its timeout.
+    /// Checks whether the sender or the receiver detects a failure of the stream now. If so, breaks the stream
+    /// for that end. An end detects a failure when it learns that the other end has closed or died, or when the
+    /// network has been cut for longer than the end's timeout.
     fn notice(&mut self, stream: &mut Stream, is_cut: bool, now_us: u64, trace: &Trace) {
         let cut_us = stream.cut_since_us.map_or(0, |since| now_us - since);
         let (from, to) = (stream.from, stream.to);

@@ -15,7 +15,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The maximum length of a line in bytes: a broker's default.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// The number of records that are processed in a round. Their lines fill several reads from a socket.
+/// The number of records that are processed in a round. It is large enough that their lines take several
+/// reads from a socket.
 const RECORDS: u64 = 10_000;
 
 /// The number of partitions in a new cluster.

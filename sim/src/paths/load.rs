@@ -19,17 +19,17 @@ const PAYLOAD_BYTES: usize = 100;
 /// The metrics of a container.
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
-/// A topic pattern that matches a quarter of the records. A pattern that matches few topics would give unstable costs.
-/// An index tries its topics in the order of a hash table until it finds a match, and this order differs between
-/// builds.
+/// A topic pattern that matches a quarter of the records. With a pattern that matches few topics, the measured
+/// cost would vary between builds. This is because an index tries its topics in hash-table order until it finds
+/// a match, and this order differs between builds.
 pub const QUARTER: &str = "metrics/docker/+/cpu";
 
 /// The number of records in a batch. For comparison, one read from a busy socket returns about ten times this number
 /// of records for each partition.
 pub const BATCH_RECORDS: u64 = 100;
 
-/// Returns the default options of a log, but without preallocation. A disk in memory fills preallocated space with
-/// zeros, which costs time that other disks do not need.
+/// Returns the default options of a log, but without preallocation. The in-memory disk fills preallocated
+/// space with zeros, which would add a cost that real disks do not have.
 #[must_use]
 pub fn log_options() -> LogOptions {
     LogOptions { preallocate_bytes: 0, ..LogOptions::default() }
@@ -73,7 +73,8 @@ pub fn lines(records: u64) -> Bytes {
     Bytes::from(lines.collect::<String>())
 }
 
-/// Returns one record for each topic, in consecutive batches, the first of which is entry 0 of the log.
+/// Returns consecutive batches that together contain one record for each topic. The first batch is entry 0 of
+/// the log.
 #[must_use]
 pub fn batches() -> Vec<Batch> {
     (0..TOPICS / BATCH_RECORDS).map(batch).collect()
@@ -83,8 +84,8 @@ fn batch(index: u64) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in index * BATCH_RECORDS..(index + 1) * BATCH_RECORDS {
         let (topic, key, payload) = (topic(n), key(n), payload(n));
-        // All records have the same time, because the batches are appended repeatedly, and a time that goes back would
-        // begin a new segment.
+        // All records get the same timestamp, because the batches are appended repeatedly. Otherwise the time
+        // would go back at each repetition, and the log would begin a new segment.
         let time_us = u64::from(BEGIN_S) * 1_000_000;
         let (topic, key, payload) = (topic.as_str(), key.as_bytes(), payload.as_bytes());
         builder.push(&Record { time_us, ..Record::new(topic, key, payload) });

@@ -10,7 +10,7 @@ use anyhow::ensure;
 
 use super::load::{self, BATCH_RECORDS, TOPICS};
 
-/// How many times the test records are appended to the log whose index is built.
+/// How many times the test records are appended to the log before the cost of building its index is measured.
 const STORED_ROUNDS: u64 = 10;
 
 fn open(disk: &MemoryDisk, options: LogOptions) -> anyhow::Result<(Log, Driver)> {

@@ -1,8 +1,9 @@
-//! Measures the cost of a record in the code that runs for every record (the hot paths). The records are the same in
-//! every run, for a tool that counts instructions.
+//! Measures the cost of a record in the code that runs for every record (the hot paths). The records are the
+//! same in every run, so that a tool that counts instructions gets repeatable results.
 //!
-//! `.ci/instructions` runs a path under callgrind, and then again with twice the rounds. The difference is the cost of
-//! the records, without the cost of the start. The script compares it with the figures that the repository keeps.
+//! `.ci/instructions` runs a path under callgrind, and then again with twice the rounds. The difference is the
+//! cost of the records, without the cost of the start. The script compares this cost with the figures that are
+//! stored in the repository.
 //!
 //! ```text
 //! path     what it does                                        what it measures
@@ -16,9 +17,9 @@
 //! ingest   PRODUCE: the steps from parse to append, and Raft   ┘
 //! ```
 //!
-//! The paths are part of the simulation because a count must be the same each time. This needs one thread, stopped
-//! clocks and random numbers from a seed, which a simulation has. Each path uses the narrowest interface that is
-//! public, so that the code behind the interface can change.
+//! The paths are part of the simulation because the instruction count must be the same in every run. That
+//! requires one thread, stopped clocks and random numbers from a seed, and the simulation provides all three.
+//! Each path uses the narrowest public interface, so that the code behind the interface can change.
 //!
 //! Left out: sockets, real disks, and time. The bench measures their cost.
 
@@ -55,7 +56,7 @@ pub enum Path {
 /// Runs a hot path `rounds` times. Returns the number of records that it processed.
 ///
 /// # Errors
-/// When a result is not as expected, because a count of failed operations is useless.
+/// When the path gives an unexpected result. Counting the instructions of failed operations would be useless.
 pub fn run(path: Path, rounds: u64) -> anyhow::Result<u64> {
     match path {
         Path::Parse => lines::parse(rounds),

@@ -20,7 +20,7 @@ const SENT: u64 = 5_000;
 /// The number of bytes at the end of a log that the broker keeps in memory: enough for all stored records.
 const WHOLE_TAIL: usize = 64 << 20;
 
-/// Stores records. Each is acknowledged with its own line.
+/// Stores records. The broker acknowledges each record with a separate line.
 pub fn ingest(rounds: u64) -> anyhow::Result<u64> {
     let broker = Broker::start(WHOLE_TAIL)?;
     send(&broker, SENT, rounds)?;

@@ -1,5 +1,5 @@
-//! The two directions of a simulated client connection: lines that were prepared before the measurement, and answers
-//! that are discarded. So the measurement includes only the work of the broker.
+//! The two directions of a simulated client connection. The broker reads lines that were prepared before the
+//! measurement, and its answers are discarded. So the measurement includes only the work of the broker.
 
 use std::io;
 use std::pin::Pin;
@@ -43,7 +43,8 @@ impl AsyncRead for Again {
     }
 }
 
-/// The number of bytes to keep of the last write. An `END` line is shorter.
+/// The number of bytes that are kept from the end of the last write. This is enough to hold a whole `END`
+/// line.
 const KEPT_BYTES: usize = 256;
 
 /// A writer that keeps only the end of the last write. Clones share it.

@@ -82,7 +82,8 @@ impl Consumer {
         let Store { sessions, partitions, .. } = &*self.store;
         let known = partitions.find(partition)?;
         if offset >= known.end()
-            // The client may have read the record from another broker, whose log is ahead of this broker's log.
+            // Wait for this broker's log to catch up before refusing the offset. The client may have read the
+            // record from another broker, whose log is further ahead.
             && let Err(error) = known.group().barrier(barrier::GLANCE_WAIT).await
             && offset >= known.end()
         {

@@ -106,8 +106,8 @@ impl Access {
         self.write_to(None, Record::new(topic, key, payload)).await
     }
 
-    /// Stores a record so that readers get it after the records of the topics that match `earlier`. To achieve this,
-    /// the record goes to the partition that holds the newest record of those topics.
+    /// Stores a record. Readers get it after the existing records of the topics that match `earlier`, because
+    /// it goes to the partition that holds the newest of those records.
     ///
     /// # Errors
     /// As [`Self::write`].

@@ -17,8 +17,9 @@ use crate::read::span::{self, Names};
 use crate::read::{Sink, barrier};
 
 impl Access {
-    /// Waits until this broker can show all records that any broker has acknowledged or shown to a client. If this
-    /// cannot be confirmed, reads continue after two seconds with the records that this broker has.
+    /// Waits until this broker has caught up, so that it can return every record that any broker has already
+    /// acknowledged or delivered to a client. If that cannot be confirmed within two seconds, the wait ends, and
+    /// reads return the records that this broker has.
     pub async fn before_reading(&self, partition: Option<PartitionId>) {
         let partitions = self.store.partitions.iter();
         let wanted = |of: &&Partition| partition.is_none_or(|wanted| of.id == wanted);
@@ -60,7 +61,8 @@ impl Access {
         live.behind(&self.store.partitions)
     }
 
-    /// Returns the topics that match one of the patterns, by name, each with the position of its newest record.
+    /// Returns the topics that match one of the patterns, sorted by name. Each topic comes with the position of
+    /// its newest record.
     #[must_use]
     pub fn newest(&self, patterns: &[Pattern]) -> Vec<Newest> {
         newest::newest(&self.store.partitions, patterns)
@@ -78,8 +80,8 @@ impl Access {
         all
     }
 
-    /// Passes the newest records to `sink`, in the order of the log. Returns their number. Records that were deleted by
-    /// retention or damaged in the meantime are left out.
+    /// Passes the records in `newest` to `sink`, in the order of the log. Returns the number of records passed.
+    /// A record is left out if it was damaged or if retention has deleted it in the meantime.
     ///
     /// # Errors
     /// When the disk does not answer, or a stored record cannot be decoded.
@@ -101,7 +103,8 @@ impl Access {
         counts
     }
 
-    /// Returns the start positions of a scan that reads the records from an offset on, in one partition or in all.
+    /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
+    /// partition or all partitions.
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.
@@ -151,8 +154,8 @@ impl Access {
         Spans(self.store.partitions.iter().map(prepare).collect())
     }
 
-    /// Returns the number of matching topics that had a record since `from_ms`. The result of [`Self::history`]
-    /// has lines only for these topics.
+    /// Returns the number of matching topics that had a record since `from_ms`. Only these topics get a line in
+    /// the chart that [`Self::history`] returns.
     #[must_use]
     pub fn history_lines(&self, patterns: &[Pattern], from_ms: u64) -> usize {
         history::lines(&self.store, patterns, from_ms)

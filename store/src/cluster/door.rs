@@ -55,8 +55,8 @@ struct Rooms {
 /// This broker's copy of a replicated log.
 #[derive(Clone)]
 enum Copy {
-    /// The copy does not take part in its Raft group yet. Other brokers may read those of its entries that are known to
-    /// be committed.
+    /// The copy does not take part in its Raft group yet. Other brokers may read its entries, but only the
+    /// entries that are known to be committed.
     Resting { log: Log, committed: u64 },
     /// The copy takes part in its Raft group.
     Running(Group),
@@ -90,13 +90,13 @@ impl Door {
         self.rooms.write().joining = Some(joining);
     }
 
-    /// Adds this broker's copy of a log that is open but does not take part in its Raft group yet. Other brokers may
-    /// read its entries before `committed`.
+    /// Registers this broker's copy of a log. The copy is open, but does not take part in its Raft group yet.
+    /// Other brokers may read its entries before `committed`.
     pub fn rest(&self, id: GroupId, log: Log, committed: u64) {
         self.rooms.write().groups.insert(id, Copy::Resting { log, committed });
     }
 
-    /// Adds this broker's copy of a log that takes part in its Raft group.
+    /// Registers this broker's copy of a log as an active part of its Raft group.
     pub fn run(&self, group: Group) {
         self.rooms.write().groups.insert(group.id(), Copy::Running(group));
     }
@@ -172,9 +172,10 @@ impl Door {
         Ok((id, kind))
     }
 
-    /// Checks whether a broker's messages for a Raft group are accepted. The messages of a removed broker are accepted
-    /// as long as its vote counts in the group. Otherwise, in a group with two voters, the other voter could not be
-    /// elected. A removed broker may also send Hello and request the status of other brokers.
+    /// Checks whether a broker's messages for a Raft group are accepted. The messages of a removed broker are
+    /// accepted as long as it is still a voter of the group. If they were refused, the remaining voter in a
+    /// group of two could not be elected. A removed broker may also send Hello and request the status of other
+    /// brokers.
     fn hears(&self, from: BrokerId, id: GroupId, kind: Kind) -> Result<(), PeerError> {
         let votes = || self.group(id).is_ok_and(|group| group.voters().contains(&from));
         let is_heard = match self.standing(from, "") {
@@ -193,9 +194,9 @@ impl Door {
         )))
     }
 
-    /// Whether `broker` belongs to the cluster although the local metadata does not list it. It belongs if `--peers` or
-    /// the local copy of the Raft group names it. Both may be out of date, so `broker` also belongs if another broker
-    /// reports it as part of a Raft group.
+    /// Whether `broker` belongs to the cluster although the local metadata does not list it. Returns true if
+    /// `--peers` or the local copy of the Raft group names `broker`. These two sources may be out of date, so the
+    /// function also returns true if another broker reports `broker` as part of a Raft group.
     fn knows(&self, broker: BrokerId, id: GroupId) -> bool {
         let (peers, pulse) = {
             let rooms = self.rooms.read();
@@ -281,8 +282,9 @@ impl Door {
         let (id, kind) = self.open(first)?;
         let (from, same) = (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
         let door = self.clone();
-        // Every message of a stream is checked. The stream ends if the envelope of a message differs from the first
-        // one, or if the sender was removed from the cluster and the Raft group no longer needs its vote.
+        // Every message of a stream is checked. The stream ends if a message's envelope differs from that of
+        // the first message. It also ends once the sender has been removed from the cluster and the Raft group
+        // no longer needs the sender's vote.
         let bodies = messages
             .scan((), move |(), message| {
                 let is_same = Envelope { body: Bytes::new(), ..message.clone() } == same;
@@ -328,7 +330,7 @@ impl PeerHandler for Opened {
     }
 }
 
-/// Returns the error message of a broker that does not allow users to set faults.
+/// Returns the error message for an attempt to inject a fault into a broker that does not allow faults.
 #[must_use]
 pub fn not_allowed(broker: BrokerId) -> String {
     format!("broker {broker} is not to be broken on purpose: start it with --allow-faults")

@@ -68,7 +68,7 @@ impl Faults {
         *self.fault.borrow()
     }
 
-    /// Returns a channel that follows the current fault.
+    /// Returns a channel that holds the current fault and reports every change of it.
     #[must_use]
     pub fn follow(&self) -> watch::Receiver<Option<Fault>> {
         self.fault.subscribe()

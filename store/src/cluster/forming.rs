@@ -96,15 +96,15 @@ struct Joiner<'a> {
     events: &'a Events,
     /// The brokers that `--peers` names, by number. Empty in a cluster of one.
     founders: Vec<(u64, String)>,
-    /// A random id that distinguishes this process from all others.
+    /// A random id that distinguishes this process from all other broker processes.
     process: String,
     wishes: mpsc::Receiver<Wish>,
     told_at: Option<Instant>,
 }
 
-/// Makes this broker part of its cluster. This happens at once if it was part of the cluster before. Otherwise it waits
-/// for the other brokers. `named` is the list from `--peers`. `has_begun` is whether the metadata's log has any
-/// entries.
+/// Makes this broker part of its cluster. Returns at once if the broker was part of the cluster before.
+/// Otherwise the function waits for the other brokers. `named` is the list from `--peers`. `has_begun` is
+/// whether the metadata's log has any entries.
 ///
 /// # Errors
 /// When the cluster refuses the broker, or the data directory cannot be written.
@@ -120,8 +120,8 @@ pub async fn join(
     for peer in named {
         peers.set_address(peer.id, &peer.address);
     }
-    // A single broker writes its incarnation (the random id of its data folder) to disk later, together with the
-    // cluster's id, because no other broker learns the incarnation before that.
+    // The incarnation (the random id of the data folder) must be on disk before another broker learns it. A
+    // single broker has no peers, so it writes the incarnation later, together with the cluster's id.
     if founders.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.claim()?;
     }
@@ -137,8 +137,8 @@ pub async fn join(
     let own = joiner.dir.identity().cluster;
     peers.set_cluster(&own);
     door.set_cluster(&own);
-    // Continue to answer requests to form the cluster, because the broker that sends them may repeat them after a
-    // crash.
+    // Continue to answer requests to form the cluster, because their sender may repeat them after it has
+    // crashed.
     let Joiner { mut wishes, .. } = joiner;
     tokio::spawn(async move {
         while let Some((form, answer)) = wishes.recv().await {
@@ -222,8 +222,8 @@ impl Joiner<'_> {
         self.is_no_copy(cluster).await
     }
 
-    /// Checks that no other process answers at this broker's known address. If one does, the data directory was copied,
-    /// and two brokers would vote with the same number.
+    /// Checks that no other process answers at this broker's known address. If another process answers, the
+    /// data directory was copied, and two brokers would vote under the same broker number.
     async fn is_no_copy(&self, cluster: &str) -> Result<(), JoinError> {
         let broker = self.peers.me();
         let Some(known) = self.peers.all().into_iter().find(|peer| peer.id == broker) else {

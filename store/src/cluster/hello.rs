@@ -1,9 +1,10 @@
-//! The messages that brokers exchange before they are in one cluster. Hello asks who a broker is, and Form asks it to
-//! form a cluster.
+//! The messages that brokers exchange before they are in one cluster. Hello asks who a broker is, and Form
+//! asks it to form a cluster.
 //!
-//! Anybody who reaches the port may ask. So the answer contains the cluster's id and its members only if the sender is
-//! a member (recognized by the random id of its data folder, its incarnation, which strangers do not know), is
-//! expected, or names the id itself. All others learn only that there is a cluster, and whether they may join it.
+//! Anybody who reaches the port may ask. So the answer contains the cluster's id and its members only in three
+//! cases: the sender is a member, the sender is expected to join, or the request already contains the id. A
+//! member is recognized by its incarnation (the random id of its data folder), which strangers do not know.
+//! All other senders learn only that there is a cluster, and whether they may join it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +40,8 @@ pub(super) struct HelloAnswer {
     /// cluster.
     pub(super) cluster: String,
     incarnation: String,
-    /// A random id that the broker creates at each start. Empty if the broker's release is older than 0.1.0, and in
-    /// answers to brokers outside the cluster (see [`Self::hide`]).
+    /// A random id that the broker creates at each start. It is empty if the broker's release is older than
+    /// 0.1.0. It is also empty in answers to brokers outside the cluster (see [`Self::hide`]).
     #[serde(default)]
     pub(super) process: String,
     pub(super) founders: Vec<(u64, String)>,
@@ -127,7 +128,7 @@ impl Joining {
             && standing_now() == Standing::Expected
             && let Some(sessions) = &sessions
         {
-            // Another broker may have raised the format level a moment ago.
+            // Wait for the newest metadata, because another broker may have just raised the format level.
             let current = sessions.group().barrier(ANSWER_WAIT).await;
             current.map_err(|error| PeerError::Refused(error.to_string()))?;
         }
@@ -153,7 +154,8 @@ impl Joining {
             process: self.process.clone(),
             founders: self.founders.clone(),
             standing,
-            // A removed broker may still have a vote in a Raft group until the group's leader has reported its voters.
+            // A removed broker is treated as a possible voter of a Raft group until the group's leader has
+            // reported who the voters are.
             counted_on: standing != Standing::Retired
                 || pulse.is_none_or(|pulse| pulse.counts_on(from)),
             brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
@@ -167,8 +169,9 @@ impl Joining {
 }
 
 impl HelloAnswer {
-    /// Removes everything from the answer that would let an outsider impersonate a member. The list of founding brokers
-    /// stays until a cluster exists, because brokers that are about to form a cluster compare their lists.
+    /// Removes the information that would let an outsider impersonate a member. The list of founding brokers is
+    /// removed only once a cluster exists, because brokers that are about to form a cluster must compare their
+    /// lists.
     fn hide(&mut self) {
         self.incarnation.clear();
         self.process.clear();
@@ -214,8 +217,8 @@ pub async fn was_let_go(peers: &Peers, incarnation: &str) -> bool {
     answers.iter().any(|answer| answer.lets_go(&cluster))
 }
 
-/// Asks the brokers that are about to create a cluster for the ids of their disks. Returns `None` if one of them does
-/// not answer, or has lost its disk in the meantime.
+/// Requests the incarnation (the random id of the data folder) from each broker that is about to create the
+/// cluster. Returns `None` if one of these brokers does not answer, or has lost its disk in the meantime.
 pub async fn founders(
     peers: &Peers,
     own: BrokerInfo,

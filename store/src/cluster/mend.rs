@@ -1,14 +1,16 @@
-//! Repairs a damaged log with entries from other brokers, before this broker's copy takes part again.
+//! Repairs a damaged log with entries from other brokers, before this broker's copy rejoins its Raft group.
 //!
-//! If a log is damaged when it is opened, or is shorter than what it once acknowledged, it is closed again, and its
-//! copy does not vote. If a broker with such a log were elected, it would lead with fewer entries than were
-//! acknowledged. The entries of each hole (a range of lost entries) are fetched from a broker that knows them to be
-//! committed (committed entries are the same on every broker). The entry before the hole is fetched too, because it
-//! shows whether the two logs are the same up to there. The entries are written into the hole, and the log is opened
-//! again. The damaged bytes are kept in a separate file as evidence.
+//! When a log is opened, it may turn out to be damaged, or to lack entries that this broker has acknowledged.
+//! The log is then closed again, and this broker does not vote in the log's Raft group. If a broker with such
+//! a log were elected, it would lead with fewer entries than were acknowledged.
 //!
-//! Not supported: a hole whose entries no broker keeps any more. A broker with such a hole must be replaced by one with
-//! a new number (`aklight cluster replace`).
+//! A range of lost entries is called a hole. The entries of each hole are fetched from a broker that knows
+//! them to be committed, because committed entries are the same on every broker. The entry before the hole is
+//! fetched too, because it shows whether the two logs are the same up to there. The entries are written into
+//! the hole, and the log is opened again. The damaged bytes are kept in a separate file as evidence.
+//!
+//! Not supported: a hole whose entries no broker keeps any more. A broker with such a hole must be replaced by
+//! a broker with a new number (`aklight cluster replace`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -59,8 +61,8 @@ impl Mender<'_> {
     /// When this broker's own disk fails.
     pub async fn mend(&self, id: GroupId, dir: &Path) -> Result<(), MendError> {
         let mut told_at: Option<Instant> = None;
-        // The number of entries to fetch from before the first damaged range. They show where this log and the other
-        // broker's log diverge.
+        // The number of additional entries to fetch that precede the first damaged range. These entries show
+        // where this log and the other broker's log diverge.
         let mut in_front = 1;
         // The entries of the last failed repair, and the reason for the failure. The repair is not repeated with
         // identical entries, because each attempt reads the whole log.
@@ -148,9 +150,9 @@ impl Mender<'_> {
         })
     }
 
-    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that has all
-    /// of its entries. If no broker has all entries of the very first range, returns the entries that are available.
-    /// These may show that the entries in this log have been replaced by other entries.
+    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that
+    /// has the whole range. If no broker has the whole first range, returns the entries that are available,
+    /// because they may show that the cluster has since replaced this log's entries.
     async fn fetch(
         &self,
         id: GroupId,
@@ -320,8 +322,8 @@ impl Wanted<'_> {
         if self.lost_end.is_some() { u64::MAX } else { self.hole.resume_index.0 + 1 }
     }
 
-    /// Returns whether a log that ends with these entries is at least as up to date, in Raft's sense, as this broker's
-    /// log was before it lost its end.
+    /// Returns whether `batches` make up for the lost end of this broker's log. They do if their last entry is
+    /// at least as up to date as the last lost entry, by Raft's comparison of term and index.
     fn has_end(&self, batches: &[Batch]) -> bool {
         let last = batches.last().map(|batch| batch.header);
         self.lost_end

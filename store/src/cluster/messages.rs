@@ -21,8 +21,9 @@ pub(crate) struct MoveLeader {
     pub(crate) to: u64,
 }
 
-/// Returns a cluster's name for users and for brokers outside the cluster: the first digits of its id. The whole id is
-/// secret, because messages that contain it are accepted.
+/// Returns the short name of a cluster, which is the first digits of its id. Users and brokers outside the
+/// cluster see only this name. The whole id is secret, because it serves as the password for messages between
+/// brokers.
 #[must_use]
 pub fn short_name(cluster: &str) -> String {
     cluster.chars().take(SHORT_NAME_CHARS).collect()

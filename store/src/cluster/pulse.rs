@@ -48,8 +48,8 @@ pub struct BrokerStatus {
     /// The highest format level of stored data that the broker can read; 0 from releases that do not report it.
     #[serde(default)]
     pub level: u32,
-    /// The time of the clock of the broker's machine, in microseconds since the Unix epoch; 0 from releases before
-    /// 0.1.0.
+    /// The time on the broker's machine, in microseconds since the Unix epoch. It is 0 if the broker's release
+    /// is older than 0.1.0.
     #[serde(default)]
     pub clock_us: u64,
     /// Whether the broker that sent the request was removed from the cluster.
@@ -117,11 +117,12 @@ pub struct GroupStatus {
 pub struct Seen {
     /// When the status was received.
     pub at: Instant,
-    /// Since when the broker has replied without a break.
+    /// The start of the current period in which the broker has replied without interruption.
     pub since: Instant,
     /// The status.
     pub status: BrokerStatus,
-    /// The time on this machine's monotonic clock at which the other broker read the clock value in its status.
+    /// The estimated moment at which the other broker read its clock for `status`. The moment is given on this
+    /// machine's monotonic clock.
     monotonic_us: u64,
 }
 
@@ -180,7 +181,7 @@ impl Pulse {
         seen.iter().map(|(id, seen)| (*id, (seen.clone(), alive(seen)))).collect()
     }
 
-    /// Returns whether a broker is alive. This broker always is.
+    /// Returns whether `broker` is alive. Always returns true for this broker itself.
     #[must_use]
     pub fn is_alive(&self, broker: BrokerId) -> bool {
         broker == self.peers.me() || self.alive_for(broker).is_some()
@@ -195,7 +196,8 @@ impl Pulse {
         (now.duration_since(seen.at) < DEAD_AFTER).then(|| now.duration_since(seen.since))
     }
 
-    /// Returns the status of a Raft group as its leader reports it, or, if no leader is known, as this broker sees it.
+    /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
+    /// broker's own view of the group.
     #[must_use]
     pub fn group(&self, id: GroupId) -> GroupStatus {
         let own = self.own().groups.into_iter().find(|group| group.group == id.number());
@@ -211,7 +213,7 @@ impl Pulse {
         self.seen.lock().values().any(|seen| seen.status.removed)
     }
 
-    /// Returns whether any broker that replies reports that `broker` has a copy of some Raft group.
+    /// Returns whether `broker` has a copy of some Raft group, according to the status of any live broker.
     #[must_use]
     pub fn hears_of(&self, broker: BrokerId) -> bool {
         let said = self.seen().into_values().filter(|(_, alive)| *alive);
@@ -269,8 +271,8 @@ impl Pulse {
             self.peers.call(broker, GroupId::Metadata, Kind::Status, Bytes::new(), ANSWER_WAIT);
         let answer = asked.await.and_then(|body| from_json::<BrokerStatus>(&body));
         let now = Instant::now();
-        // The other broker read its clock between the request and the reply, so the middle of the two is the best
-        // estimate.
+        // The other broker read its clock at some moment between the request and the reply. The midpoint is
+        // the best estimate of that moment.
         let monotonic_us = asked_us.midpoint(self.stamp.own_us().1);
         match answer {
             Ok(status) => {
@@ -303,9 +305,9 @@ impl Pulse {
     }
 }
 
-/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared because a
-/// former leader that was cut off may still claim to lead. Returns `own`, this broker's view, if no other broker claims
-/// to lead in the term of `own` or a newer term.
+/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared
+/// because a former leader that was cut off may still claim to lead. `own` is this broker's view of the group.
+/// It is returned unless another broker claims to lead in the same term or a newer term.
 pub(crate) fn newest_leader(
     own: GroupStatus,
     told: impl Iterator<Item = GroupStatus>,

@@ -25,8 +25,8 @@ use crate::replication::{Group, GroupId, Kind, PeerError, Role};
 use crate::sessions::{BrokerInfo, MetaCommand, Standing};
 use crate::store::Store;
 
-/// How long a request waits until its change is carried out: long enough for several elections, and for several of the
-/// steps that `keeper` makes once a second.
+/// How long a request waits for its change to be carried out. The time is long enough for several elections.
+/// It also allows for several steps of the module `keeper`, which makes one step per second.
 const DONE_WAIT: Duration = Duration::from_secs(15);
 
 /// How long a request to change the cluster waits for this broker to have the newest metadata. The broker needs that
@@ -36,8 +36,9 @@ const BARRIER_WAIT: Duration = Duration::from_secs(5);
 /// How long to wait for another broker's reply.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
-/// How long to wait for the chosen broker to become the leader before the transfer is requested again. A request fails
-/// if another broker has become the leader in the meantime, or if the chosen broker does not have all entries yet.
+/// How long to wait for the chosen broker to become the leader before the transfer is requested again. The
+/// retry is needed because a request can fail: another broker may have become the leader in the meantime, or
+/// the chosen broker may not have all entries yet.
 const MOVE_WAIT: Duration = Duration::from_secs(3);
 
 /// Pause between two checks whether a change is complete.
@@ -53,7 +54,7 @@ type ChangeResult = Result<String, StoreError>;
 pub enum Change {
     /// Expect a new broker at the address `peer`. It becomes a member when it is first started.
     AddBroker {
-        /// The broker's number, which was never used.
+        /// The number of the new broker. It must never have been used before.
         broker: BrokerId,
         /// The broker's address for other brokers, as `HOST:PORT`.
         peer: String,
@@ -64,7 +65,7 @@ pub enum Change {
     ReplaceBroker {
         /// The lost broker.
         dead: BrokerId,
-        /// The number of the new one, which was never used.
+        /// The number of the new broker. It must never have been used before.
         broker: BrokerId,
         /// The new broker's address for other brokers, as `HOST:PORT`.
         peer: String,
@@ -289,7 +290,8 @@ fn known(store: &Store, broker: BrokerId) -> Result<BrokerInfo, StoreError> {
     })
 }
 
-/// Registers a broker that will join, and returns how to start it. The call can be repeated.
+/// Registers a broker that will join the cluster. Returns instructions for starting that broker. Repeating the
+/// call does no harm.
 async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     check_new(broker, peer)?;
     look(store).await?;
@@ -350,8 +352,8 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     ))
 }
 
-/// Refuses a new broker while the only copy of a log is damaged. A single broker skips a damaged range. In a cluster it
-/// would wait for a repair that no other broker can provide.
+/// Refuses to add a broker while the only copy of a log is damaged. As long as a broker is alone, it skips a
+/// damaged range. Once it has peers, it would wait for a repair that no other broker can provide.
 fn check_only_copies(store: &Store) -> Result<(), StoreError> {
     let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
     for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {
@@ -390,8 +392,8 @@ fn check_new(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
     )))
 }
 
-/// Removes a broker and waits until no Raft group depends on it. The leaders of the groups take its votes away. If the
-/// removed broker leads a group itself, it hands the leadership over.
+/// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker
+/// from the group's voters. If the removed broker leads a group itself, it hands the leadership over.
 async fn retire(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
     store.sessions.write(&MetaCommand::Retire { broker: broker.0 }).await?;
     store.events.warn("control", format!("broker {broker} is removed from the cluster"));

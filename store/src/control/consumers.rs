@@ -15,11 +15,12 @@ use crate::replication::{GroupId, Kind, Role};
 use crate::sessions::{LEVEL_FORGET, MetaCommand, Overdue};
 use crate::store::Store;
 
-/// Deletes the positions of a persistent consumer. If it comes back, it begins at the log's end, like a new one.
+/// Deletes the positions of a persistent consumer. If the consumer reconnects, it begins at the end of the log,
+/// as a new consumer does.
 ///
 /// # Errors
-/// When no consumer has that id, when the consumer is connected, or when a broker of the cluster runs a release that
-/// does not know this command yet.
+/// When no consumer has that id, when the consumer is connected, or when a broker of the cluster runs a release
+/// that does not know this command yet.
 pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, StoreError> {
     if !store.sessions.is_registered(id).await? {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
@@ -40,9 +41,10 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
-/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker stops. Only
-/// the leader of the metadata deletes positions. But every broker times the grace period that an expired consumer has
-/// to reconnect, so that the election of a new leader does not restart this period.
+/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker
+/// stops. An expired consumer first gets a grace period in which it can reconnect. Only the leader of the
+/// metadata deletes positions, but every broker tracks the grace period, so that the election of a new leader
+/// does not restart it.
 pub async fn expire_consumers(store: Arc<Store>) {
     let (sessions, mut overdue) = (&store.sessions, Overdue::default());
     let expiry = sessions.expiry();
@@ -51,8 +53,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
             let consumers = sessions.overdue();
-            // Without a majority of brokers, no consumer can reconnect. So this time does not count toward the grace
-            // period before a consumer's positions are deleted.
+            // No consumer can reconnect while a majority of brokers is unavailable. So such an outage does not
+            // count toward the grace period before a consumer's positions are deleted.
             if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
                 continue;
             }
@@ -72,8 +74,8 @@ async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<()
         // If the format level cannot be raised yet, no positions can be deleted, so all remaining consumers are
         // skipped.
         raise(store, LEVEL_FORGET).await?;
-        // The time at which the consumer was last seen is checked last, because the consumer may reconnect while
-        // `is_connected` asks the other brokers.
+        // Call `is_connected` first, and then check that the consumer has not been seen again. The order
+        // matters, because the consumer may reconnect while `is_connected` asks the other brokers.
         if !is_connected(store, &id).await
             && store.sessions.metadata().heard_us(&id) == Some(heard_us)
         {

@@ -1,12 +1,13 @@
-//! Gives each Raft group its copies and its leader on the brokers that the cluster's metadata names.
+//! Moves the copies and the leader of each Raft group to the brokers that the cluster's metadata specifies.
 //!
-//! Once a second, each broker checks the Raft groups that it leads and takes the next step that is due: give a new
-//! broker a copy, give a vote to a copy that has caught up, take the copy and the vote from a broker that was removed,
-//! or hand the leadership to the broker that should have it. Each step is safe by itself, and a new leader continues
-//! where the last one stopped.
+//! Once a second, each broker checks the Raft groups that it leads and takes the next step that is due: give a
+//! new broker a copy, give a vote to a copy that has caught up, take the copy and the vote from a broker that
+//! was removed, or hand the leadership to the broker that should have it. Each step is safe by itself, and a
+//! new leader continues where the last one stopped.
 //!
-//! A group should be led by the broker that a user chose. Without such a choice, the groups are assigned to their
-//! voters in turn. So leaders are spread evenly, and a broker that comes back gets its groups again.
+//! A group should be led by the broker that a user chose. Without such a choice, the leaders of the groups are
+//! chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
+//! leads the same groups as before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,15 +33,16 @@ const ROUND: Duration = Duration::from_secs(1);
 /// during this time.
 const BACK_FOR: Duration = Duration::from_secs(5);
 
-/// The minimum time that a broker runs before it restarts itself because a log accepts no more writes. Otherwise a disk
-/// that fails again and again would cause constant restarts, and the broker could not serve reads.
+/// The minimum time that a broker must have run before it may restart itself. A broker restarts itself when a
+/// log accepts no more writes. Without this minimum, a disk that fails repeatedly would cause constant restarts,
+/// and the broker could not serve reads.
 const RENEW_EVERY: Duration = Duration::from_secs(15);
 
 /// Pause between two attempts to hand the leadership of the same Raft group to another broker.
 const MOVE_EVERY: Duration = Duration::from_secs(10);
 
-/// The maximum number of entries that a broker's copy of a log may lack and still count as caught up: a fraction of a
-/// second of writes.
+/// A broker's copy of a log is considered caught up if it lacks at most `BEHIND_MAX` entries. That many entries
+/// are written in a fraction of a second.
 const BEHIND_MAX: u64 = 64;
 
 /// Moves the replicas and leaders of Raft groups to the brokers that should have them, until this broker stops. `own`
@@ -123,9 +125,9 @@ impl Keeper {
         }
     }
 
-    /// Restarts this broker if a restart can repair its copy of a Raft group's log. A restart helps if the copy is
-    /// damaged or accepts no more writes (because the disk was full when an entry came), and other brokers have the
-    /// missing entries.
+    /// Restarts this broker if a restart can repair its copy of a Raft group's log. A copy needs repair if it is
+    /// damaged, or if it stopped accepting writes because the disk was full. A restart helps only if other
+    /// brokers have the missing entries.
     fn renew_if_broken(&self, group: &Group) {
         let store = &self.store;
         if store.ending.borrow().is_some() {
@@ -191,7 +193,8 @@ impl Keeper {
         }
     }
 
-    /// Makes the next change that is due to the members or the leader of a Raft group that this broker leads.
+    /// Makes the next necessary change to a Raft group that this broker leads. The change concerns either the
+    /// group's members or its leader.
     async fn step(
         &mut self,
         group: &Group,
@@ -325,8 +328,8 @@ fn next_step(view: &View, wanted: &BTreeSet<BrokerId>) -> Step {
     if gone.is_empty() { Step::None } else { Step::Forget(gone) }
 }
 
-/// Returns the brokers that should vote in a Raft group: the present voters that stay in the cluster, then others up to
-/// [`VOTERS_MAX`], those with the lowest numbers first.
+/// Returns the brokers that should vote in a Raft group. The present voters are kept if they stay in the
+/// cluster. Other brokers are added, lowest number first, until there are [`VOTERS_MAX`] voters.
 pub(super) fn target_voters(
     voters: &BTreeSet<BrokerId>,
     wanted: &BTreeSet<BrokerId>,

@@ -1,8 +1,9 @@
-//! The format level: formats that older releases cannot read are written only when every member can read them.
+//! The format level is the version of the data formats that the cluster may write. A format that older
+//! releases cannot read is written only when every member can read it.
 //!
-//! Brokers report the level that they read ([`BrokerStatus::level`](crate::cluster::BrokerStatus)). A feature that
-//! needs a higher level raises the level when the feature is first used. Until then, every broker can be taken back to
-//! its previous release.
+//! Each broker reports the highest level that it can read
+//! ([`BrokerStatus::level`](crate::cluster::BrokerStatus)). A feature that needs a higher level raises the
+//! level when the feature is first used. Until then, every broker can be downgraded to its previous release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use crate::read::barrier::READ_WAIT;
 use crate::sessions::{LEVEL_HEADERS, MetaCommand, SessionError};
 use crate::store::Store;
 
-/// Allows records to have headers, and a key or a payload that is null.
+/// Raises the format level so that records may have headers, null keys and null payloads.
 ///
 /// # Errors
 /// As [`raise`].
@@ -32,7 +33,7 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     if metadata.level() >= level {
         return Ok(());
     }
-    // Another broker may have raised the format level a moment ago.
+    // Wait for the newest metadata, because another broker may have just raised the format level.
     store.sessions.group().barrier(READ_WAIT).await.map_err(SessionError::from)?;
     if metadata.level() >= level {
         return Ok(());
@@ -65,8 +66,9 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the brokers that may have to read the next entry. `known` are the members, and the brokers that may join at
-/// any moment. A removed broker counts too while it has a copy, because a group may need its vote to remove it.
+/// Returns the brokers that may have to read the next log entry. `known` holds the members and the brokers that
+/// may join at any moment. A removed broker is also included while it has a copy of a Raft group, because the
+/// group may need that broker's vote to complete the removal.
 fn readers(
     known: impl Iterator<Item = BrokerId>,
     groups: impl Iterator<Item = GroupStatus>,
@@ -75,8 +77,8 @@ fn readers(
     known.chain(with_copies.map(BrokerId)).collect()
 }
 
-/// Returns the first of the given brokers that cannot read a format level, or has not reported its level. Also returns
-/// the highest level that the returned broker can read, if it has reported one.
+/// Returns the first of the given brokers that is not known to support `level`. Such a broker has reported
+/// either a lower format level or none. The reported level, if any, is returned with the broker.
 fn first_that_cannot_read(
     level: u32,
     members: impl Iterator<Item = BrokerId>,

@@ -1,12 +1,13 @@
 //! Checks whether a cluster can continue without one of its brokers.
 //!
-//! Every Raft group needs two majorities of live brokers. The first is a majority of the present voters, because
-//! they have to agree to the removal. The second is a majority of the voters after the removal. It must consist of
-//! brokers that vote already, because a broker that has not caught up yet lacks entries that a majority must have.
-//! A broker that was removed a moment ago may still vote, but it is not counted, because it will soon stop.
+//! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the
+//! present voters, because they have to agree to the removal. The second is a majority of the voters after the
+//! removal. Only brokers that already vote count toward this second majority, because other brokers may still
+//! lack entries that a majority must have. A broker that was removed a moment ago may still vote, but it is
+//! not counted, because it will soon stop.
 //!
-//! The check requests a new status from all brokers, because the statuses that were reported earlier would still
-//! show a broker that has just died as alive.
+//! The check requests a new status from all brokers. An earlier status could show a broker as alive although
+//! it has just died.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +32,8 @@ const QUIET_WAIT: Duration = Duration::from_secs(6);
 /// Pause between two rounds of status requests.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Returns an error with the reason if the cluster could not continue without a broker.
+/// Checks that the cluster can continue after the broker `without` is removed. If it cannot, returns an error
+/// with the reason.
 pub(super) async fn survives_without(store: &Store, without: BrokerId) -> Result<(), String> {
     let until = Instant::now() + QUIET_WAIT;
     loop {

@@ -125,7 +125,7 @@ pub fn partitions(store: &Store) -> Vec<PartitionView> {
     store.partitions.iter().map(view).collect()
 }
 
-/// Returns the partitions, after asking each partition's leader how far it is committed. If a leader does not
+/// Returns the partitions, after asking each partition's leader for its commit index. If a leader does not
 /// reply, its partition is returned without a leader, and with the end offset that this broker knows. The true
 /// end offset may be higher.
 pub async fn partitions_led(store: &Store) -> Vec<PartitionView> {

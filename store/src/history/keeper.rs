@@ -35,16 +35,16 @@ const LOOK: Duration = Duration::from_secs(60);
 /// The longest time between two 30-day rollups of the same topic.
 const EVERY_MS: u64 = 6 * HOUR_MS;
 
-/// How far a new 30-day rollup reads back before the time of the previous one, in milliseconds. Older samples may
-/// have arrived after the previous rollup was written, because a producer buffers its samples while it cannot
-/// reach a broker.
+/// How far a new 30-day rollup overlaps the previous rollup, in milliseconds. The records of this overlap are
+/// read again, because some samples may have arrived after the previous rollup was written. Samples arrive late
+/// when a producer buffers them while it cannot reach a broker.
 const LATE_MS: u64 = 24 * HOUR_MS;
 
 /// The maximum number of topics that are read at once. Their new records take some 3 MB of memory.
 const TOGETHER: usize = 128;
 
-/// The size in bytes at which the collected 30-day rollups are stored, before more are collected. The same limit
-/// applies to the records that one read of a client's connection returns.
+/// The size of a batch of 30-day rollups, in bytes. When the collected rollups reach this size, they are stored
+/// before more are collected. One read from a client's connection has the same size limit.
 const STORED_BYTES: usize = 256 << 10;
 
 /// Writes 30-day rollups of all topics below `metrics/` until the broker stops.
@@ -62,19 +62,20 @@ pub async fn keep(store: Arc<Store>) {
     store.stopping.run_until_cancelled(rounds).await;
 }
 
-/// Writes the 30-day rollups that are due. After an error, those that are not written yet stay due.
+/// Writes the 30-day rollups that are due. After an error, the unwritten rollups stay due.
 ///
-/// `read` holds the time at which each topic was last read. It is needed for topics without numbers and for topics
-/// without samples in the last 30 days. No 30-day rollup is written for them, so no record shows when they were read.
+/// `read` holds the time at which each topic was last read. Usually, the topic's newest rollup shows this time.
+/// But a topic gets no rollup if it has no numeric values or no samples in the last 30 days, so `read` is needed
+/// for such topics.
 async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Result<(), StoreError> {
-    // If this broker's copy of the log lagged behind, the 30-day rollups would lack the records that only other brokers
-    // have.
+    // Wait until this broker's copy of the log has caught up. Otherwise the 30-day rollups would lack the
+    // records that only other brokers have.
     let behind = barrier::catch_up(&store.partitions, READ_WAIT).await;
     behind.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let now_ms = store.stamp.now_us() / 1000;
     let of_samples = Pattern::new(TOPICS).into_iter().collect::<Vec<_>>();
-    // If the log holds less than a day, 30-day rollups are written more often, before retention deletes the new
-    // samples.
+    // If the log holds less than a day of records, 30-day rollups are written more often. New samples then get
+    // into a rollup before retention deletes them.
     let held_ms = now_ms.saturating_sub(deleted_until_ms(store, &of_samples));
     let every_ms = (held_ms / 4).clamp(HOUR_MS, EVERY_MS);
 
@@ -95,8 +96,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     });
     let mut due: Vec<_> = due.collect();
     due.sort_unstable();
-    // Topics that must be read from the beginning of the log are read separately, so that the other topics are not read
-    // from there too.
+    // Some topics have never been read, so reading them starts at the beginning of the log. They are handled
+    // separately, so that reading the other topics can start later in the log.
     for alike in due.chunk_by(|(one, _), (next, _)| (*one == 0) == (*next == 0)) {
         for some in alike.chunks(TOGETHER) {
             let from = some.first().map_or(0, |(from, _)| *from);
@@ -108,7 +109,7 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     Ok(())
 }
 
-/// Writes the 30-day rollups of some topics, whose records are read from the beginning of `span` on.
+/// Writes the 30-day rollups of `topics`. The new values come from the records within the period `span`.
 async fn write(
     store: &Arc<Store>,
     topics: Vec<String>,

@@ -51,9 +51,9 @@ struct Kind {
     source: &'static str,
     /// The time that one value of a rollup covers, in milliseconds; 0 for samples.
     ms: u64,
-    /// The maximum number of bytes of the log that one request may read for this kind in each partition. Rollups are
-    /// stored among the other records of their time: reading the one-minute rollups of fifty containers for a day takes
-    /// 190 MB.
+    /// The maximum number of bytes that one request may read from each partition for this kind. Even rollups
+    /// need many bytes, because they are interleaved with all other records in the log. For example, reading a
+    /// day of one-minute rollups for fifty containers takes 190 MB.
     read_bytes_max: usize,
 }
 
@@ -79,12 +79,13 @@ const SAMPLES: Kind = Kind { prefix: "", source: "samples", ms: 0, read_bytes_ma
 /// The longest period that is read from samples alone.
 const SAMPLES_MS_MAX: u64 = 15 * MINUTE_MS;
 
-/// The time, in milliseconds, that is allowed for the late arrival of a rollup after the end of its period, and for
+/// How long after the end of its period a rollup may arrive, in milliseconds. The time also allows for
 /// differences between clocks. Until a rollup has arrived, the records that it summarizes are read instead.
 const TAIL_MS: u64 = 3 * MINUTE_MS;
 
-/// The maximum delay, in milliseconds, between the measurement of a value and its arrival at a broker, up to which
-/// a query still finds the value. A producer buffers values while no broker answers.
+/// The longest delay between a measurement and its arrival at a broker that queries allow for, in milliseconds.
+/// A query may miss values that arrive later. Values can be late because a producer buffers them while no broker
+/// answers.
 const LATE_MS: u64 = 10 * MINUTE_MS;
 
 /// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. The length of a
@@ -94,8 +95,9 @@ pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) 
     let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
     let long_ms = span.end - span.start;
     let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // Use hourly steps if retention has deleted more than half of the period, or any part of a period of a day or
-    // more. Otherwise short steps over the remaining records show more than hourly steps over the whole period.
+    // Use hourly steps in two cases: retention has deleted more than half of the period, or the period is at
+    // least a day long and retention has deleted any part of it. In all other cases, short steps over the
+    // remaining records show more than hourly steps over the whole period.
     if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
         return grid(MONTHS.ms);
     }
@@ -107,8 +109,8 @@ pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) 
     grid(units.array_windows().find(|pair| is_longest(pair)).map_or(MONTHS.ms, |[unit, _]| *unit))
 }
 
-/// Returns the time until which retention has deleted records of partitions with matching topics, in Unix milliseconds.
-/// Returns 0 if no records were deleted.
+/// Returns the time up to which retention has deleted records, in Unix milliseconds. Only partitions that
+/// contain a matching topic are considered. Returns 0 if no records were deleted.
 fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
     let patterns = [patterns.to_vec(), MONTHS.patterns(patterns)].concat();
     let has_topics = |partition: &&Partition| {
@@ -124,8 +126,9 @@ fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
 #[must_use]
 pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
     let of_samples = newest(&store.partitions, patterns);
-    // 30-day rollups are still written for topics that get no more samples. So these rollups are counted only if
-    // retention has deleted records from after `from_ms`.
+    // A recent 30-day rollup does not prove that its topic has recent samples, because these rollups are still
+    // written after the samples stop. So the rollups are counted only if retention has deleted records that
+    // are newer than `from_ms`.
     let is_past = from_ms < deleted_until_ms(store, patterns);
     let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
     let of_months = newest(&store.partitions, &months);
@@ -144,7 +147,8 @@ pub struct HistoryQuestion {
     pub fields: Vec<String>,
     /// The time steps to which the values are reduced.
     pub grid: Grid,
-    /// How far the clock that set the samples' timestamps is behind the broker's clock, in milliseconds.
+    /// The lag of the samples' clock behind the broker's clock, in milliseconds. The samples' clock is the clock
+    /// that set their timestamps.
     pub behind_ms: i64,
 }
 
@@ -166,7 +170,7 @@ struct Reading<'a> {
     came_in_ms: u64,
 }
 
-/// The topics that are read: those that match a pattern and pass the test.
+/// The topics to read. A topic is read if it matches one of `patterns` and `test` returns true for it.
 struct Wanted<'a> {
     patterns: &'a [Pattern],
     test: &'a dyn Fn(&str) -> bool,
@@ -177,7 +181,8 @@ struct Wanted<'a> {
 struct Part {
     kind: Kind,
     lines: Series,
-    /// For each topic, the periods that rollups of five minutes or longer cover, as begin and end.
+    /// For each topic, the periods that are already covered by five-minute or 30-day rollups. The inner map goes
+    /// from the start of a period to its end.
     told: HashMap<String, BTreeMap<u64, u64>>,
     /// For each topic, the time up to which it has been read.
     ends: HashMap<String, u64>,
@@ -196,8 +201,8 @@ impl Reading<'_> {
         months.into_iter().chain(fives).chain(minutes).chain([SAMPLES]).collect()
     }
 
-    /// Reads each topic from the first kind that has values of it. Values that are missing there are read from the
-    /// following kinds.
+    /// Reads the chart's lines. Each topic is read from the first kind of records in `kinds` that has values
+    /// for the topic. Values that this kind lacks are read from the following kinds.
     fn lines(&self, kinds: Vec<Kind>) -> Result<Vec<Series>, StoreError> {
         let mut parts: Vec<Part> = Vec::new();
         for kind in kinds {
@@ -430,7 +435,8 @@ impl Part {
             0 => self.lines.add(topic, ts, payload),
             _ => self.lines.add_rollup(topic, ts, unit, &field),
         };
-        // A record without the requested fields is ignored, because shorter rollups may have these fields.
+        // A record without the requested fields does not mark its period as read, because finer rollups may
+        // have these fields.
         if !has_value {
             return;
         }

@@ -62,7 +62,7 @@ impl Month {
         *self.hours.get(name)?.get(place)?
     }
 
-    /// Copies those hourly values of an older rollup that are within the 30 days of this one.
+    /// Copies the hourly values of `older` into this rollup. Hours outside this rollup's 30 days are left out.
     pub(super) fn add_older(&mut self, older: &Self) {
         self.unit = self.unit.take().or_else(|| older.unit.clone());
         let names = charted_fields().flat_map(names_of).chain([COUNT.to_owned()]);
@@ -75,15 +75,17 @@ impl Month {
         }
     }
 
-    /// Copies the hourly values of a topic that were computed again from its records. If some records of an hour were
-    /// deleted in the meantime, fewer samples are found, and the hour is not changed.
+    /// Copies the hourly values of `topic` from `series`, which was just computed from the topic's records. An
+    /// hour keeps its old values if `series` has fewer samples for it, because some of its records were then
+    /// deleted in the meantime.
     pub(super) fn add_read(&mut self, series: &Series, topic: &str) {
         let mut taken = Vec::new();
         for (field, unit, steps) in series.lines_of(topic) {
             self.unit = unit.map(str::to_owned).or_else(|| self.unit.take());
             let [mean, min, max] = names_of(field);
             for (at, step) in steps {
-                // `value` comes first, and decides whether the other fields of its hour are copied.
+                // The field `value` is processed first. The other fields of an hour are copied only if its
+                // `value` was copied.
                 if field == VALUE {
                     let known = self.place(at).and_then(|place| self.number(COUNT, place));
                     if known.is_some_and(|known| known > step.count) {

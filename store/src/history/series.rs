@@ -1,15 +1,16 @@
-//! Values over time, reduced to steps of one length. Each step keeps the mean, the minimum, the maximum, and the number
-//! of samples.
+//! Values over time, reduced to steps of one length. Each step keeps the mean, the minimum, the maximum, and
+//! the number of samples.
 //!
-//! A rollup (a record that summarizes samples) counts as the samples that it was made of, so a step may combine rollups
-//! and samples. A value belongs to the step in which it was measured (`ts`), no matter when it came in.
+//! Adding a rollup (a record that summarizes samples) has the same effect as adding its samples, so a step may
+//! combine rollups and samples. A value belongs to the step in which it was measured (`ts`), no matter when it
+//! came in.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde_json::{Value, json};
 
-/// The value of `source` in a reply if only a part of the records was read for a chart's line.
+/// The text in the `source` field of a reply when a chart's line is based on only some of the records.
 pub(super) const SAMPLED: &str = "sampled";
 
 /// The steps of equal length into which a period of time is divided.
@@ -216,8 +217,8 @@ pub(super) fn extremes(field: &str) -> [String; 2] {
     }
 }
 
-/// Rounds to three decimals. A chart shows no more, and the reply gets shorter. A number that overflows when it is
-/// multiplied by a thousand has no decimals.
+/// Rounds to three decimals, because a chart shows no more, and rounding shortens the reply. A number is
+/// returned unchanged if multiplying it by 1000 overflows. Such a large number has no decimals anyway.
 pub(super) fn rounded(value: f64) -> f64 {
     let thousandths = (value * 1000.0).round();
     if thousandths.is_finite() { thousandths / 1000.0 } else { value }

@@ -48,7 +48,7 @@ pub enum NodeError {
         /// The other brokers of the cluster.
         others: String,
     },
-    /// The cluster has another number of partitions.
+    /// `--partitions` differs from the number of partitions that the cluster has.
     #[error(
         "this cluster was created with {stored} partitions, but --partitions is {given}: omit the flag, or create a new cluster in another --data-dir"
     )]

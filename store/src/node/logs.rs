@@ -1,8 +1,8 @@
 //! Opens the logs of a starting broker, and notes in the data folder that they exist.
 //!
-//! Opening a log needs only the disk, not the other brokers. So all logs that are certainly needed are opened in
-//! parallel, before the number of partitions is known. These are the logs that already have a folder. If the broker is
-//! new and alone in its cluster, they are the logs of all its partitions.
+//! Opening a log needs only the disk, not the other brokers. So the broker opens logs in parallel before it
+//! knows the number of partitions. It opens only the logs that it will certainly need: those that already
+//! have a folder. A new broker that is alone in its cluster opens the logs of all its partitions.
 
 use std::io;
 use std::path::Path;
@@ -25,8 +25,9 @@ pub(super) struct Logs {
 }
 
 impl Logs {
-    /// Returns how many partitions have existed in this data folder, judged by the logs that are not empty. Empty logs
-    /// do not count, because a first start that was interrupted before the cluster was created leaves them behind.
+    /// Returns how many partitions have existed in this data folder, judged by the logs that are not empty.
+    /// Empty logs do not count, because they can be left over from a first start that was interrupted before
+    /// the cluster was created.
     pub(super) fn partitions_kept(&self) -> u32 {
         let holds = |(log, report): &(Log, OpenReport)| {
             let bounds = log.bounds();

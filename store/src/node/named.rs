@@ -1,4 +1,4 @@
-//! Reads `--peers`: this broker's own address, and whether the flag is missing although it is needed.
+//! Finds this broker's own address in `--peers`, and checks that the flag is given when it is needed.
 
 use aklight_common::BrokerId;
 

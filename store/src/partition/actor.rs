@@ -33,17 +33,18 @@ use super::placed::ProduceError;
 use super::streams::Streams;
 use crate::replication::{GroupId, Peers, Role};
 
-/// The maximum size in bytes of a batch that is made by joining small ones. It is large enough to make the cost per
-/// batch negligible, and small enough that a reader who wants one record reads little else.
+/// The maximum size in bytes of a batch that is made by joining small batches. It is large enough to make
+/// the cost per batch negligible, and small enough that reading a whole batch for one record wastes little.
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
-/// A batch of at least this size is sent as it is, because joining it with others would only copy it. Half this limit
-/// would be too low: if many clients send batches slightly above 32 KiB and wait for each sync, these are stored half
-/// as fast when they are not joined.
+/// The size in bytes from which a batch is not joined with others, because joining would only add a copy.
+/// A limit of 32 KiB would be too low. If many clients send batches slightly above 32 KiB and wait for each
+/// sync, not joining their batches halves the throughput.
 const ALONE_BYTES: usize = 64 << 10;
 
-/// Pause before batches are sent to the same leader again. A leader that hands over its role, or has lost contact with
-/// the majority, refuses batches immediately, and does so for as long as an election takes.
+/// The pause before batches are sent to the same leader again. It is needed because a leader refuses batches
+/// immediately while it hands over its role or has no contact with the majority. That can last as long as an
+/// election.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The task that decides the order of a partition's records.
@@ -65,8 +66,9 @@ pub(super) struct ActorState {
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// The retry pause: this broker's role when it last stopped sending batches to a leader, and the time at which the
-    /// pause ends. No batches are sent before that time, unless the role changes.
+    /// The retry pause, which begins when the actor stops sending batches to a leader. Holds this broker's
+    /// role at that moment, and the end of the pause. No batches are sent during the pause, unless the role
+    /// changes.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -133,10 +135,10 @@ impl Actor {
         }
     }
 
-    /// Takes back the `Leading`, the object that stores records. Callers could use it while the actor was idle. If a
-    /// caller is still writing with it, perhaps to a disk that hangs, this function waits for that caller. Meanwhile it
-    /// accepts batches from the mailbox, and answers their callers with an error when their time is up. The actor is
-    /// the next to get the lock, so no caller can overtake these batches.
+    /// Takes back the `Leading` (the object that stores records), which the idle actor had lent to callers.
+    /// If a caller is still writing with it, perhaps to a disk that hangs, the actor waits for that caller.
+    /// While it waits, the actor queues batches from the mailbox, and returns an error for those that time
+    /// out. No caller can overtake the queued batches, because the actor is the next to get the lock.
     async fn take_back(&mut self) {
         let mut leading = std::pin::pin!(self.inbox.take_back());
         loop {
@@ -200,7 +202,8 @@ impl Actor {
         }
     }
 
-    /// Follows changes of the leader: stops sending batches to the former leader, and begins with the new one.
+    /// Handles a change of leader: stops sending batches to the old leader, and starts sending them to the
+    /// new leader.
     fn steer(&mut self) {
         let (role, now) = (*self.roles.borrow_and_update(), Instant::now());
         let ended = match &mut self.state.way {
@@ -236,8 +239,8 @@ impl Actor {
         }
     }
 
-    /// Stops sending batches to the present leader, and puts those that it refused back to the front of the queue,
-    /// where they were.
+    /// Stops sending batches to the current leader. Batches that the leader refused return to the front of
+    /// the queue.
     fn leave(&mut self, now: Instant) {
         let (role, refused) = match std::mem::take(&mut self.state.way) {
             Way::Nowhere => return,
@@ -255,8 +258,8 @@ impl Actor {
         }
     }
 
-    /// Adds a batch to the end of the queue. Records that another broker has forwarded are sent back if they can no
-    /// longer be accepted.
+    /// Adds a batch to the end of the queue. If it has forwarded records that can no longer be accepted,
+    /// these are sent back to the broker that forwarded them.
     fn take_in(&mut self, parcel: Parcel) {
         let role = self.state.role;
         let kept = parcel.keep(|w| self.may_come_in(w, role), |other| self.turn_away(other));
@@ -277,8 +280,8 @@ impl Actor {
             .is_none_or(|stream| role == Role::Leads(stream.term) && self.streams.is_open(stream))
     }
 
-    /// Returns the error with which another broker's records are sent back. Also ends the stream on which they came, so
-    /// that no later records are accepted on it.
+    /// Returns the error for refusing records that another broker has forwarded. Also ends that broker's
+    /// stream, so that no later records are accepted from it.
     fn turn_away(&self, waiting: &Waiting) -> ProduceError {
         if let Some(stream) = waiting.from {
             self.streams.end(stream);
@@ -316,8 +319,8 @@ impl Actor {
         Parcel::join(parcels)
     }
 
-    /// Returns the next batch to send: the first of the queue, or of the mailbox if the queue is empty. Sends back
-    /// records that another broker has forwarded if they can no longer be accepted.
+    /// Returns the next batch to send: the first in the queue, or the first in the mailbox if the queue is
+    /// empty. Forwarded records that can no longer be accepted are sent back to the broker that forwarded them.
     fn take(&mut self) -> Option<Parcel> {
         let role = match &self.state.way {
             Way::Leading(leading) => Role::Leads(leading.term()),

@@ -1,13 +1,13 @@
-//! Recognizes repeated records on the leader of a partition, so that each record that a client sends with the command
-//! PRODUCE_ONCE is stored only once. Such a record has a sequence number.
+//! Recognizes repeated records on the leader of a partition. A record that a client sends with the command
+//! PRODUCE_ONCE has a sequence number, and must be stored only once.
 //!
-//! A sequence number is *stored* once its record is applied, and *on its way* from the moment it is accepted until
-//! then. If a record repeats a stored number, the reply contains the offset of the stored record. If it repeats a
-//! number that is on its way, it waits for the result of the first record, even if it comes in another batch or on
-//! another connection.
+//! A sequence number is *stored* once its record is applied. It is *on its way* while its record is accepted
+//! but not applied yet. If a record repeats a stored number, the reply contains the offset of the stored
+//! record. If a record repeats a number that is on its way, the reply waits for the result of the original
+//! record. This holds even if the two records arrive in different batches or on different connections.
 //!
-//! The leader can decide this because a proposal is appended only if no other broker has led since this one became
-//! leader. So every accepted sequence number is either applied or on its way here.
+//! The leader knows all accepted sequence numbers, because its proposals are appended only if no other broker
+//! has led since its election. So each accepted number is either applied or on its way on this broker.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,8 +17,8 @@ use aklight_common::record::{Body, BodyBuilder, Once};
 use super::placed::{Outcome, Placed};
 use super::sequences::{Known, Table};
 
-/// The new sequence numbers in one proposal (records that are about to be stored), by producer, each with the index of
-/// its record in the proposal.
+/// The new sequence numbers in one proposal (records that are about to be stored). For each producer, it
+/// maps a sequence number to the index of its record in the proposal.
 #[derive(Debug, Default)]
 pub(super) struct LetIn(HashMap<Box<str>, BTreeMap<u64, u32>>);
 
@@ -42,8 +42,8 @@ impl LetIn {
 /// The result for one record of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Each {
-    /// The record is stored as record `nth` of proposal `number`. If that is another batch's proposal, the record is a
-    /// repeat.
+    /// The record is stored as record `nth` of proposal `number`. If that proposal belongs to another batch,
+    /// the record is a duplicate of a record in that batch.
     In { number: u64, nth: u32 },
     /// The outcome is already known.
     Known(Outcome),
@@ -136,8 +136,9 @@ fn pick(body: &Body, number: u64, each: &[Each]) -> Option<Body> {
     (!builder.is_empty()).then(|| builder.finish())
 }
 
-/// Returns where the records of a batch are stored, once its proposal is stored. `base` returns the offset at which a
-/// proposal begins. Returns `None` if a proposal is not known, because it was not stored.
+/// Returns where the records of a batch are stored. Call this after the batch's proposal is stored. `base`
+/// returns the first offset of a proposal. The result is `None` if a record depends on a proposal that was
+/// not stored.
 pub(super) fn place(each: &[Each], base: impl Fn(u64) -> Option<Offset>) -> Option<Placed> {
     let outcomes = each.iter().map(|each| match each {
         Each::Known(outcome) => Some(*outcome),

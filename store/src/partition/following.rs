@@ -38,8 +38,8 @@ use super::passing::{Message, Said};
 use super::placed::ProduceError;
 use crate::replication::{Answers, GroupId, Kind, PeerError, Peers};
 
-/// The maximum number of unanswered batches on a stream: enough to keep a connection with some milliseconds of latency
-/// busy while the leader syncs.
+/// The maximum number of unanswered batches on a stream. This is enough to keep the connection busy while
+/// the leader syncs, even with a latency of a few milliseconds.
 const BATCHES_MAX: usize = 16;
 
 /// The limit on unanswered bytes: no further batch is sent once it is reached. A gigabit link needs 30 ms to carry
@@ -50,11 +50,11 @@ const BYTES_MAX: usize = 4 << 20;
 /// milliseconds. If the leader does not answer in time, it is asked again.
 const WELCOME_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a broker that no longer leads may still answer the batches that were sent to it.
+/// How long this broker waits for outstanding answers from a leader that has lost its role.
 const LEAVE_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a leader may leave a batch unanswered before the stream ends and a new one begins. A leader answers each
-/// batch within half of this time, even if only to say that the result is not known.
+/// How long this broker waits for the leader's answer to a batch before it replaces the stream with a new
+/// one. A working leader answers within half of this time, even if only to say that the result is not known.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// A batch that was sent to the leader and is not answered yet.
@@ -80,7 +80,8 @@ pub(super) struct Following {
     bytes: usize,
     /// The batches that are not stored and may be sent to another leader.
     refused: Vec<Parcel>,
-    /// The time at which the stream ends because the other broker no longer leads. `None` while that broker leads.
+    /// The time at which this broker closes the stream to a leader that has lost its role. `None` while the
+    /// other broker still leads.
     leave_at: Option<Instant>,
 }
 

@@ -24,9 +24,9 @@ use super::placed::{Placed, ProduceError};
 use super::streams::{StreamId, Streams};
 use crate::replication::{Answers, PeerError, Role};
 
-/// The maximum number of bytes of unanswered records from other brokers in one partition. This is several times what
-/// one broker sends before it waits for answers. When the maximum is reached, this broker stops reading, and TCP makes
-/// the senders wait.
+/// The maximum size in bytes of the forwarded records that wait for an answer in one partition. This is
+/// several times what one broker sends before it waits for answers. When the maximum is reached, this broker
+/// stops reading, and TCP makes the senders wait.
 const BYTES_MAX: u32 = 16 << 20;
 
 /// The maximum number of batches of one stream that wait for their answers. It is higher than the number of batches
@@ -72,7 +72,8 @@ impl Entrance {
             );
             Some((ticket.answer(), (visit, bodies)))
         });
-        // The first batch that this broker sends back ends the stream, and no more answers follow.
+        // The stream ends after the first batch that this broker refuses because it does not lead. No
+        // more answers follow.
         let answers =
             stream::unfold(Some(tickets.buffered(BATCHES_MAX).boxed()), |tickets| async {
                 let mut tickets = tickets?;

@@ -30,14 +30,15 @@ use super::parcel::Parcel;
 use super::placed::{Placed, ProduceError};
 use crate::replication::{Applied, Group, Proposal, ProposeError};
 
-/// The maximum number of proposals whose result is not known yet. Two keep the disk busy. A few more let openraft and
-/// the writer thread work in parallel. More would only make the batches smaller.
+/// The maximum number of proposals whose result is not known yet. Two proposals are enough to keep the disk
+/// busy, and a few more let openraft and the writer thread work in parallel. A higher limit would only make
+/// the batches smaller.
 const PROPOSALS_MAX: usize = 4;
 
 /// The future result of a proposal.
 pub(super) type Settled = BoxFuture<'static, Result<Applied, ProposeError>>;
 
-/// The replicated log, as far as its leader needs it for writing.
+/// The operations that a leader needs to write to a replicated log.
 pub(super) trait Sequencer: Send + Sync + 'static {
     /// Checks that the disk has room.
     fn check_room(&self, bytes: usize) -> Result<(), NoRoom>;
@@ -107,8 +108,8 @@ pub(super) struct Leading {
     number: u64,
     flights: VecDeque<Flight>,
     settling: FuturesOrdered<Settled>,
-    /// The number of each of the last stored proposals, and the offset of its first record. If a later batch repeats
-    /// records of these proposals, its callers are told the offsets of the original records.
+    /// The most recently stored proposals, as pairs of proposal number and first offset. If a later batch
+    /// repeats records of these proposals, its callers are told the offsets of the original records.
     bases: VecDeque<(u64, Offset)>,
     /// The batches that were not appended to the log. As far as is known, no later batch was appended either.
     refused: Vec<Parcel>,
@@ -217,10 +218,10 @@ impl Leading {
         stored.read(|table| admission::admit(&parcel.body, self.number, table, &on_their_way))
     }
 
-    /// Moves the timestamps of a batch so that they are later than all earlier timestamps in the partition, even if the
-    /// clocks of the brokers that accepted the records differ. There is one exception: if the partition's newest
-    /// timestamp is far ahead of this broker's clock, the next timestamps go back to the correct time. The bytes of the
-    /// records need not be changed, because they hold each time relative to the first one.
+    /// Shifts the timestamps of a batch to after the partition's newest timestamp. So timestamps increase even
+    /// if brokers with different clocks accepted the records. But if the newest timestamp is far ahead of this
+    /// broker's clock, it is ignored, and timestamps return to the correct time. The encoded records are not
+    /// changed, because they store their times relative to the batch's first timestamp.
     fn raise(&mut self, body: Body) -> Body {
         let first_time_us = self.learnt.stamp.follow_us(body.first_time_us, self.newest_us);
         let lasts_us = body.last_time_us - body.first_time_us;
@@ -264,14 +265,16 @@ impl Leading {
         };
         match placed {
             Some(placed) => parcel.placed(&placed),
-            // The batch repeats a record whose own proposal has failed.
+            // The batch contains a duplicate of an earlier record, and storing that earlier record
+            // has failed.
             None => parcel.refuse(&in_doubt("the leader of the partition changed")),
         }
         self.refuse_overtaken();
     }
 
-    /// Answers the callers of the batches in `refused` with an error. These batches were not appended to the log. A
-    /// later batch is stored, or may be, so sending them again would change the order of the records.
+    /// Returns an error to the callers of the batches in `refused`, which were not appended to the log. These
+    /// batches cannot be sent again, because a later batch is or may be stored, and the order of the records
+    /// would change.
     fn refuse_overtaken(&mut self) {
         for parcel in self.refused.drain(..) {
             parcel.refuse(&ProduceError::NotStored("the leader of the partition changed".into()));
@@ -299,7 +302,7 @@ impl Leading {
     }
 }
 
-/// Returns the error for records that were sent or proposed, but may not be stored.
+/// Returns the error for records that were sent or proposed, when it is not known whether they are stored.
 pub(super) fn in_doubt(why: &str) -> ProduceError {
     ProduceError::Unknown(why.to_owned())
 }

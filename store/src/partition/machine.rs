@@ -48,8 +48,8 @@ pub struct RecordMachine {
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     topics: SavedTopics,
-    /// The sequence numbers of records in the checkpoint format of the first version. The list is now written empty,
-    /// because that version needs the field.
+    /// The sequence numbers of records, in the checkpoint format of the first version. This version writes
+    /// an empty list. It keeps the field because the first version cannot read a checkpoint without it.
     producers: SavedPairs,
     /// The sequence numbers of records. Checkpoints of the first version do not have this field.
     sequences: Option<Vec<SavedProducer>>,

@@ -31,8 +31,8 @@ use super::leading::Leading;
 use super::parcel::Parcel;
 use super::placed::ProduceError;
 
-/// The maximum number of bytes that a caller stores in its own thread, without the partition's actor. During the write,
-/// the caller reads nothing from its client.
+/// The maximum number of bytes that a caller stores in its own thread, without the partition's actor. The
+/// size is limited because the caller cannot read from its client during the write.
 const HERE_BYTES_MAX: usize = 16 << 10;
 
 /// The sending side of the mailbox of a partition's actor. Clones send to the same actor.

@@ -56,12 +56,13 @@ pub use machine::RecordMachine;
 pub use parcel::Parcel;
 pub use placed::{Outcome, Placed, ProduceError};
 
-/// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
-/// limits only the bytes of the records. This maximum limits the additional memory that many tiny batches need.
+/// The maximum number of batches in a partition's mailbox, and also in its actor's queue. It limits the
+/// memory overhead of many tiny batches, because the broker's memory budget counts only the bytes of the
+/// records.
 const MAILBOX_BATCHES_MAX: usize = 1024;
 
-/// How long records wait for a leader and a majority before the client gets an error. If the first election has no
-/// winner, there is time for a second one.
+/// How long records wait for a leader and a majority before the client gets an error. This is long enough
+/// for a second election if the first has no winner.
 pub const PRODUCE_WAIT: Duration = Duration::from_secs(5);
 
 /// The parts from which a partition is built.
@@ -130,7 +131,8 @@ impl Partition {
         *self.high_watermark.borrow()
     }
 
-    /// Returns the current time by the clock that gives records their timestamps, in microseconds since the Unix epoch.
+    /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
+    /// the timestamps of records.
     pub fn now_us(&self) -> u64 {
         self.stamp.now_us()
     }

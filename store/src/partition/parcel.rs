@@ -1,10 +1,11 @@
 //! Records on their way into a partition, and the callers that wait for an answer.
 //!
-//! A connection sends a parcel with its own records. The partition's actor joins small parcels, because a batch, an
-//! entry of the Raft log, a message to another broker and a slot in the group commit cost as much for one record as
-//! for a thousand. Each caller is answered once. Its share of the memory budget is released when it is known
-//! whether its records are stored. If the caller's deadline passes first, the caller is answered at the deadline,
-//! and its share is released later.
+//! Each connection sends its records as a parcel. The partition's actor joins small parcels, because each
+//! parcel has fixed costs: a batch, an entry of the Raft log, a message to another broker and a slot in the
+//! group commit. These cost as much for one record as for a thousand.
+//!
+//! Each caller is answered once, at its deadline at the latest. The caller's share of the memory budget is
+//! released only when the outcome of its records is known, which may be after the deadline.
 
 use aklight_common::record::{Body, BodyBuilder, Stored};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -41,10 +42,10 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    /// Creates a parcel with the records of one caller, of which `once` have a sequence number (PRODUCE_ONCE). `permit`
-    /// is their share of a memory budget, which is released when it is known whether the records are stored. Also
-    /// returns the channel on which the caller gets its answer: where the records are stored, or why they are not. The
-    /// answer comes within a little more than [`PRODUCE_WAIT`].
+    /// Creates a parcel with the records of one caller. `once` is the number of records that have a sequence
+    /// number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is released when their
+    /// outcome is known. Also returns the channel for the answer, which says where the records are stored or
+    /// why they are not. The answer takes at most a little longer than [`PRODUCE_WAIT`].
     #[must_use]
     pub fn new(
         body: Body,
@@ -87,10 +88,10 @@ impl Parcel {
 
     /// Joins parcels into one, in their order. Returns `None` if there are no parcels.
     ///
-    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel. Otherwise the
-    /// timestamps in a batch from two brokers would be as far apart as the clocks of these brokers. The leader shifts
-    /// each batch to after the partition's newest timestamp, so every such batch would push the partition's timestamps
-    /// further into the future.
+    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel.
+    /// Otherwise a batch with parcels from two brokers would span the whole difference between their clocks.
+    /// Each such batch would push the partition's timestamps further into the future, because the leader
+    /// shifts the next batch to begin after it.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();

@@ -41,7 +41,8 @@ use crate::message::{
 pub(super) enum Message {
     /// Asks whether the broker leads. This is always the first message.
     Hello,
-    /// Asks the leader to store records, of which `once` have a sequence number (PRODUCE_ONCE).
+    /// Asks the leader to store records. `once` is the number of records that have a sequence number
+    /// (PRODUCE_ONCE).
     Batch { body: Body, once: u32 },
 }
 

@@ -13,7 +13,7 @@ pub enum ProduceError {
     /// No broker accepted the records in time; nothing was stored.
     #[error("{0}: nothing was stored, try again")]
     NotStored(String),
-    /// The records were sent or proposed; they may be stored or not.
+    /// The records were sent or proposed, but it is not known whether they are stored.
     #[error("{0}: whether it was stored is not known")]
     Unknown(String),
     /// Another broker forwarded the records, but this broker does not lead the partition. Records are never forwarded
@@ -63,7 +63,7 @@ impl Placed {
         }
     }
 
-    /// Returns the result for a part of the batch, or `None` if there are results for fewer records.
+    /// Returns the result for a part of the batch, or `None` if the results do not cover the whole part.
     #[must_use]
     pub(super) fn part(&self, first: u32, records: u32) -> Option<Self> {
         match self {

@@ -1,20 +1,20 @@
 //! Deletes old records by age and by size, a whole segment at a time.
 //!
-//! The age of a segment is the length of time that the later segments cover, according to the times of their
-//! records. No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age. In a
-//! log that gets no more records, no segment gets older.
+//! The age of a segment is the time span that the later segments cover, according to the timestamps of their
+//! records. No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age.
+//! In a log that gets no more records, no segment gets older.
 //!
-//! The disk is a limit too. All partitions together use only a part of the available disk space, so that the disk
-//! never stays full. Space that other programs use is subtracted only after they have used it for an hour, because
-//! a file that fills the disk for a moment must not cause records to be deleted. If a disk has been nearly full for
-//! five minutes, which can happen when several brokers share it, records are deleted at once. But records may then
-//! still use a tenth of the disk, so that an endlessly growing file does not cause all of them to be deleted.
-//! Segments are compressed before any is deleted, and the broker warns before it deletes the first record for lack
-//! of space.
+//! Disk space is a limit too. All partitions together use only a part of the available space, so that the
+//! disk never stays full. If other programs take space, the limit is lowered only after an hour, because a
+//! file that fills the disk for a moment must not cause records to be deleted. But if the disk has been
+//! nearly full for five minutes, records are deleted at once. This can happen when several brokers share a
+//! disk. Even then, records may keep a tenth of the disk, so that an endlessly growing file cannot displace
+//! all of them. Before the broker deletes records for lack of space, it compresses segments and gives a
+//! warning.
 //!
-//! The order of the steps makes a crash harmless: the records are subtracted from the topic counts, the checkpoint
-//! that holds the counts is written, then the group purges the entries. A crash in between leaves a segment whose
-//! records are no longer counted. The next round deletes it.
+//! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
+//! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
+//! steps leaves a segment whose records are no longer counted, and the next round of retention deletes it.
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use crate::events::Events;
 use crate::replication::off_the_runtime;
 use crate::stats::Stats;
 
-/// The time between two checks of how much space all partitions use. A fast producer fills the rest of a small disk
-/// within seconds.
+/// The time between two checks of how much space all partitions use. It is short, because a fast producer
+/// can fill the rest of a small disk within seconds.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The number of disk space checks in a round of retention. The age and size limits of each partition are applied once
@@ -41,13 +41,15 @@ const LOOKS: u32 = 10;
 /// segment, for checkpoints, and for the file system's own needs.
 const RECORDS_PERCENT: u64 = 80;
 
-/// The percentage of the space for records at which the broker warns that the oldest records will be deleted.
+/// The broker warns that the oldest records will be deleted when records take more than this percentage of
+/// the space that they may use.
 const TOLD_PERCENT: u64 = 90;
 
 /// The number of rounds of retention in an hour.
 const ROUNDS_OF_ROOM: u32 = 360;
 
-/// The number of checks that may find the disk nearly full before records are deleted because of it: five minutes.
+/// Records are deleted to free space when the disk was nearly full in more checks than this limit. At one
+/// check a second, that takes five minutes.
 const SHORT_LOOKS: u32 = 300;
 
 /// Applies retention to every partition.
@@ -72,13 +74,13 @@ impl Keeper {
     /// Applies retention until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut is_told = false;
-        // The disk space that was available for records before the broker started is not known. The whole disk is
-        // assumed, so that no record is deleted too early. If no record is stored yet, none can be lost, so only the
-        // space that is measured from now on counts.
+        // It is not known how much disk space was available for records before the broker started. Assume
+        // the whole disk, so that no record is deleted too early. A broker without records has nothing to
+        // lose, so it uses only the space that it measures from now on.
         let is_empty = self.partitions.iter().all(|p| p.log.bounds().end_offset.0 == 0);
         let mut room = self.disk_bytes.map(|bytes| Room::new(if is_empty { 0 } else { bytes }));
         let mut shortage = Shortage(0);
-        // The first round starts at once, because it finishes what a crash has interrupted.
+        // The first round of retention starts at once, to finish any deletion that a crash has interrupted.
         loop {
             for partition in self.partitions.iter() {
                 self.keep(partition, &self.retention).await;
@@ -114,7 +116,7 @@ impl Keeper {
     }
 
     /// Deletes the oldest segments, one at a time, while all partitions together take more than `bytes_max`.
-    /// Returns whether the warning about this has been given.
+    /// Returns whether the broker has already warned that records will be deleted.
     async fn keep_to_disk(&self, bytes_max: u64, is_told: bool) -> bool {
         loop {
             let kept = self.kept_bytes();
@@ -133,7 +135,8 @@ impl Keeper {
                 );
                 self.events.warn("retention", text);
             }
-            // The check that gives the warning deletes no records. The next check, a second later, can delete them.
+            // If the warning was given just now, no records are deleted yet. The next check, a second later,
+            // can delete them.
             if !is_told || kept <= bytes_max {
                 return true;
             }
@@ -186,7 +189,8 @@ impl Room {
         Self { before, since: 0, rounds: 0 }
     }
 
-    /// Notes the space that the disk has for records now: the free space and what records use.
+    /// Notes the disk space that is available for records now. `bytes` is the free space plus the space that
+    /// records already use.
     fn note(&mut self, bytes: u64) {
         if self.rounds == ROUNDS_OF_ROOM {
             *self = Self { before: self.since, since: 0, rounds: 0 };

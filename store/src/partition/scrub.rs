@@ -1,9 +1,9 @@
-//! Reads every closed segment (a log file that gets no more records) once a week, slowly, to find data that has decayed
-//! on the disk while other brokers still have it.
+//! Reads every closed segment (a log file that gets no more records) once a week, slowly. The aim is to find
+//! damage on the disk while other brokers still have an intact copy.
 //!
-//! The first pass begins soon after the start, because the progress of an earlier pass is not stored. Damage is
-//! repaired in the same way as damage that a reader finds: this broker restarts itself, and gets the lost records from
-//! the other brokers. If there are no other brokers, the damaged file is only reported.
+//! The first pass begins soon after the start, because the progress of an earlier pass is not stored. Damage
+//! is repaired in the same way as damage that a reader finds: this broker restarts itself, and gets the lost
+//! records from the other brokers. If there are no other brokers, the damaged file is only reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +23,8 @@ const BEGINS_AFTER: Duration = Duration::from_secs(60);
 /// takes longer is not interrupted.
 const PASS_EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The average number of bytes that are read in a second. The scrub reads a segment, usually of 64 MiB, and then
-/// pauses. At this rate, 2 TiB take a week.
+/// The average rate, in bytes per second, at which logs are read to find damage. The task reads a whole
+/// segment, usually 64 MiB, and then pauses. At this rate, reading 2 TiB takes a week.
 const BYTES_A_SECOND: u64 = 4 << 20;
 
 /// Reads logs to find damage.

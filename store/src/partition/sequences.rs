@@ -30,15 +30,16 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of producers that a partition remembers. A client that invents ids must not fill the memory, and
-/// a cluster has thousands of producers at most.
+/// The maximum number of producers that a partition remembers. The limit keeps a client that invents ids
+/// from filling the memory. It is high enough, because a real cluster has at most thousands of producers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// The maximum number of runs (consecutive sequence numbers) that a partition remembers. They take 24 MiB. If there are
-/// [`PRODUCERS_MAX`] producers, each has 64 runs, which is a minute of a producer that sends once a second.
+/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. They take
+/// 24 MiB. With [`PRODUCERS_MAX`] producers, each gets 64 runs. That covers a minute if the producer sends
+/// once a second.
 const RUNS_MAX: usize = 1 << 20;
 
-/// The capacity up to which a producer's list of sequence numbers is never shrunk.
+/// A producer's list of sequence numbers is shrunk only if its capacity is larger than this value.
 const ROOM_MIN: usize = 64;
 
 /// Whether the record with a sequence number is stored, as far as the partition remembers.
@@ -48,7 +49,7 @@ pub enum Known {
     Stored(Offset),
     /// The record is not stored.
     New,
-    /// Whether the record is stored is not known, because its sequence number is too old. The value is the highest
+    /// The sequence number is too old to tell whether the record is stored. The value is the highest
     /// forgotten sequence number.
     Forgotten(u64),
 }
@@ -96,8 +97,8 @@ pub struct SavedProducer {
     runs: Vec<Run>,
 }
 
-/// The sequence numbers of each producer with the offsets of their records, as the first version's checkpoints hold
-/// them.
+/// The sequence numbers of each producer, paired with the offsets of their records. This is the checkpoint
+/// format of the first version.
 pub type SavedPairs = Vec<(String, Vec<(u64, u64)>)>;
 
 impl Sequences {
@@ -212,8 +213,9 @@ impl Table {
         if self.runs <= RUNS_MAX {
             return;
         }
-        // If several producers have the most runs of sequence numbers, the offsets of their newest records decide.
-        // These always differ, so every copy of the partition chooses the same producer.
+        // If several producers tie for the most runs of sequence numbers, the offset of each producer's
+        // newest record breaks the tie. These offsets always differ, so every copy of the partition
+        // chooses the same producer.
         let most = |producer: &&mut Producer| (producer.runs.len(), Reverse(producer.newest));
         if let Some(producer) = self.producers.values_mut().max_by_key(most) {
             let before = producer.runs.len();
@@ -282,15 +284,15 @@ impl Run {
         self.first + (self.len - 1)
     }
 
-    /// Returns the offset of the record with a sequence number, or `None` if the run ends before it. The number must
-    /// not be lower than the run's first one.
+    /// Returns the offset of the record with this sequence number, or `None` if `sequence` is beyond the end
+    /// of the run. `sequence` must not be lower than the run's first number.
     fn offset_of(&self, sequence: u64) -> Option<Offset> {
         let nth = sequence - self.first;
         (nth < self.len).then(|| Offset(self.offset.0 + nth))
     }
 
-    /// Whether this sequence number and this offset come directly after the last ones of the run. Neither may be lower
-    /// than the run's first one.
+    /// Whether `sequence` and `offset` directly follow the run's last sequence number and last offset. They
+    /// must not be lower than the run's first sequence number and first offset.
     fn is_followed_by(&self, sequence: u64, offset: Offset) -> bool {
         sequence - self.first == self.len && offset.0 - self.offset.0 == self.len
     }
@@ -391,9 +393,8 @@ mod tests {
             |table: &Table| table.producers.values().map(|p| p.runs.capacity()).sum::<usize>();
         assert!(sequences.read(room) <= 4 * RUNS_MAX);
         assert!(matches!(look(&sequences, "p0", 1), Known::Forgotten(_)));
-        // The producers with many runs of sequence numbers do not displace those of a producer with few runs. This
-        // holds for a producer that sent its records before them ("early"), and for one that sends them afterwards
-        // ("late").
+        // A producer with few runs of sequence numbers keeps them, although other producers have many. It
+        // does not matter whether it sent its records before the others ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
             assert_eq!(look(&sequences, "early", n), Known::Stored(Offset(n)));
         }
@@ -456,8 +457,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-        /// A copy that starts from a checkpoint, or from the state that replaces purged records,
-        /// remembers the same sequence numbers as a copy that has read the whole log.
+        /// A copy of a partition remembers the same sequence numbers whether it has read the whole log or has
+        /// started from a saved state (a checkpoint, or a snapshot that replaces purged records).
         #[test]
         fn copies_remember_the_same(records in records(), cut in 0.0..1.0_f64, start in 0.0..1.0_f64) {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part")]

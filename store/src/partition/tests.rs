@@ -105,8 +105,8 @@ impl Sequencer for Member {
                 state.entries.push(proposal);
                 state.told.push(Some(tell));
             } else {
-                // This broker no longer leads, but may not know it yet. No other broker ever gets
-                // this entry.
+                // This broker no longer leads, but may not know it yet. So the entry that it appends
+                // never reaches another broker.
                 let dice = raft.dice.clone();
                 let knows = *raft.roles[self.me as usize].borrow() != Role::Leads(term);
                 tokio::spawn(async move {
@@ -194,7 +194,7 @@ impl Raft {
         self.tell(roles, term, Role::Leads(Term(term)));
     }
 
-    /// Tells a broker its role in a term, unless there is a newer term.
+    /// Tells a broker its role in `term`. Does nothing if a newer term has begun.
     fn tell(&self, roles: &watch::Sender<Role>, term: u64, role: Role) {
         if self.state.lock().term == term {
             roles.send_replace(role);
@@ -494,7 +494,7 @@ impl World {
         })
     }
 
-    /// Returns the committed records, each as its client, its number and its time.
+    /// Returns the client, the number and the time of each committed record.
     fn log(&self) -> Vec<(String, u64, u64)> {
         let state = self.raft.state.lock();
         let committed = state.entries.iter().take(state.committed);

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 /// The number of nodes of the topic tree that a search visits in one step. A step takes less than a millisecond.
 const PIECE: usize = 4096;
 
-/// The maximum number of topics in a partition. Each takes some hundred bytes of memory, and clients choose the names.
+/// The maximum number of topics in a partition. A limit is needed because clients can invent any number of
+/// topics, and each takes a few hundred bytes of memory.
 const TOPICS_MAX: usize = 1 << 20;
 
 /// The statistics of one topic in one partition.
@@ -128,13 +129,14 @@ impl Topics {
         state.stats.values().map(|stats| stats.last_time_us).max().unwrap_or_default()
     }
 
-    /// Returns the last entry of the log whose records retention has subtracted from the counts.
+    /// Returns the log index up to which retention has subtracted records from the topic counts.
     #[must_use]
     pub fn subtracted_upto(&self) -> Option<RaftIndex> {
         self.state.read().subtracted_upto
     }
 
-    /// Subtracts the records that retention is about to delete with the entries up to and including `upto`.
+    /// Subtracts records from the topic counts before retention deletes them. `upto` is the last log entry
+    /// that will be deleted.
     pub fn subtract(&self, dropped: &BTreeMap<String, u64>, upto: RaftIndex) {
         let mut state = self.state.write();
         for (topic, records) in dropped {

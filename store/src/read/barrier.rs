@@ -1,10 +1,10 @@
-//! Lets a read wait until it can show every record that any broker had acknowledged, or had shown to a client, before
-//! the read began.
+//! Makes a read wait until this broker's copy is up to date. The read then sees every record that any broker
+//! had acknowledged or shown to a client before the read began.
 //!
-//! A broker's copy may be some milliseconds behind its leader. So a read that needs the end of a partition (the newest
-//! records, a count, where the log ends) first asks the leader how far the partition is committed, and waits until this
-//! copy has reached that point. A read of older records does not ask, because old records never change. A broker that
-//! has the only copy does not ask either.
+//! A broker's copy may be some milliseconds behind its leader. This matters for a read that needs the end of
+//! a partition: the newest records, a count, or the last offset. Such a read first asks the leader how far
+//! the partition is committed, and waits until this copy has reached that point. A read of older records does
+//! not ask, because old records never change. A broker that has the only copy does not ask either.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use tokio::time::sleep;
 use crate::partition::{Partition, Partitions};
 use crate::replication::ProposeError;
 
-/// How long a read waits for a leader's answer: the time of two elections. Without a majority no broker leads, and
-/// after this time the read continues with this broker's copy, which may be outdated. A read that returns before
-/// this time is never outdated.
+/// How long a read waits for a leader's answer. This is enough for two elections. If no answer comes, for
+/// example because there is no majority to elect a leader, the read uses this broker's copy, which may be
+/// outdated. A read that returns sooner is never outdated.
 pub const READ_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a request waits for a partition's leader if the request can also be served without the leader's answer.
 pub(crate) const GLANCE_WAIT: Duration = Duration::from_secs(1);
 
-/// Waits until this broker can read everything that is committed in these partitions on any broker. If that cannot be
-/// known, it returns after [`READ_WAIT`], and not before.
+/// Waits until this broker's copies of these partitions have every record that any broker has committed. If
+/// the leaders do not confirm this, the function waits for the full [`READ_WAIT`] and then returns.
 pub async fn before_reading<'a>(partitions: impl IntoIterator<Item = &'a Partition>) {
     let out_of_time = sleep(READ_WAIT);
     let asked = partitions.into_iter().map(|partition| partition.group().barrier(READ_WAIT));

@@ -1,17 +1,18 @@
-//! Pushes new records to a connection's subscriptions, each of which has its position in every partition.
+//! Pushes new records to a connection's subscriptions. Each subscription has a position in every partition.
 //!
-//! All subscriptions of a connection share one walk over the log: each record is read once for all of them. A record is
-//! sent once, however many patterns match it. A subscription may start further back than the others, for example the
-//! second pattern of a persistent consumer. Then it gets its older records, and the others do not get theirs again. For
-//! this, each subscription has two offsets in each partition: `start`, where it began, and `next`, the first record
-//! that it has not passed yet.
+//! All subscriptions of a connection share one walk over the log: each record is read once for all of them. A
+//! record is sent once, however many patterns match it. A subscription may start further back than the
+//! others, for example the second pattern of a persistent consumer. The older records are then sent for that
+//! subscription only. To make this possible, each subscription has two offsets in each partition: `start`,
+//! where it began, and `next`, the first record that it has not passed yet.
 //!
-//! A record must be sent if it matches a subscription and is not before the `next` of this subscription. It was sent
-//! already if it also matches another subscription and lies between the `start` and the `next` of that other
-//! subscription.
+//! A record is sent if it matches a subscription and is at or after that subscription's `next`, unless it was
+//! sent already. It was sent already if it also matches another subscription and lies between the `start` and
+//! the `next` of that other subscription.
 //!
-//! Subscribers choose their patterns, and a topic may have to be compared with thousands. So a push stops after a
-//! limited number of comparisons, if necessary in the middle of a batch, and the next push continues there.
+//! Subscribers choose their patterns, so a topic may have to be compared with thousands of patterns. A push
+//! therefore stops after a limited number of comparisons, if necessary in the middle of a batch. The next
+//! push continues there.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -24,22 +25,24 @@ use super::reader::{self, Sink};
 use crate::error::{Gap, StoreError};
 use crate::partition::{Partition, Partitions};
 
-/// The maximum number of patterns of one connection. Each takes some bytes per partition and a branch of a tree.
+/// The maximum number of patterns that one connection can subscribe to. Each pattern needs memory: a few
+/// bytes per partition, and a branch in the tree of patterns.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
 
-/// The number of nodes of the tree of subscribed patterns that one push may visit before it stops. Visiting them takes
-/// a few milliseconds.
+/// A push stops after it has visited this many nodes in the tree of subscribed patterns. That takes a few
+/// milliseconds.
 pub const MET_MAX: usize = 1 << 16;
 
-/// The number of visited nodes of the pattern tree above which a push delays other work noticeably.
+/// A push counts as expensive if it visits more nodes of the pattern tree than this limit, because it then
+/// delays other work noticeably.
 const MET_COSTLY: usize = 1 << 12;
 
 #[derive(Debug, Clone)]
 struct SubscriptionPosition {
     start: Vec<Offset>,
-    /// The position that this subscription had when [`Live::walk`] was last set back, or `start` if that has not
-    /// happened since it was added. `walk` is set back when a new subscription starts at older records. The current
-    /// position of this subscription is `next` or `walk`, whichever is higher.
+    /// A lower bound for this subscription's position in each partition. The actual position is `next` or
+    /// [`Live::walk`], whichever is higher. `next` initially equals `start`. It is set to the actual position
+    /// whenever `walk` is moved back, which happens when a new subscription starts at older records.
     next: Vec<Offset>,
 }
 
@@ -53,7 +56,7 @@ pub struct Live {
     seen: Vec<Offset>,
     // An upper limit of the positions of all subscriptions, by partition.
     furthest: Vec<Offset>,
-    // How often a pattern was added or removed.
+    // The number of times that a pattern was added or removed.
     changes: u64,
     is_costly: bool,
 }
@@ -94,11 +97,12 @@ impl Live {
         self.walk[partition.0 as usize]
     }
 
-    /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never past a
-    /// record that another pattern still has to receive.
+    /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never
+    /// past a record that still has to be sent for another pattern.
     ///
-    /// If this connection has not reached the acknowledged record yet, the client received it over an earlier
-    /// connection. With only one pattern, the client then received all earlier records too, so they are not sent again.
+    /// A client may acknowledge a record that it received over an earlier connection, and that this connection
+    /// has not reached yet. If the client has only one pattern, it must have received all earlier records
+    /// too, so they are not sent again.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
         let (at, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {
@@ -138,7 +142,8 @@ impl Live {
         self.changes += 1;
     }
 
-    /// Returns the number of records that readers may see, but that were not checked for this connection yet.
+    /// Returns how far this connection lags: the number of readable records that were not checked against its
+    /// subscriptions yet.
     #[must_use]
     pub fn behind(&self, partitions: &Partitions) -> u64 {
         let ends = partitions.iter().map(Partition::end);
@@ -271,15 +276,15 @@ impl Due<'_> {
         Ok(sent)
     }
 
-    /// Returns how often a pattern was added or removed. A decision about a topic is valid only until this number
-    /// changes.
+    /// Returns the number of times that a pattern was added or removed. A cached decision on whether a topic
+    /// is wanted is valid only until this number changes.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.live.changes
     }
 
-    /// Whether no subscription is ahead of the others in this partition, so that a record's topic alone decides whether
-    /// it is to be sent.
+    /// Whether no subscription is ahead of the others in this partition. If so, the topic alone decides
+    /// whether a record is sent.
     #[must_use]
     pub fn is_even(&self) -> bool {
         self.live.furthest[self.partition.0 as usize] <= self.from

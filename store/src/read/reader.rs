@@ -7,13 +7,13 @@ use aklight_log::{Batch, ReadError};
 use crate::error::{Gap, StoreError};
 use crate::partition::Partition;
 
-/// The number of bytes of the log that are read at once. It is large enough that the system call costs little, and
-/// small enough to be kept in memory for each of many readers.
+/// The number of bytes of the log that are read at once. It is large enough that the system call costs
+/// little, and small enough that many readers can each have a buffer of this size.
 const READ_BYTES: usize = 256 << 10;
 
-/// The size of the first read, and of the first one after records were skipped, in bytes. It is about the length of a
-/// block of the log's index. Records are skipped only if the wanted topics are written rarely. Then most records after
-/// the next wanted one have other topics, and a larger read would be wasted.
+/// The size in bytes of the first read, and of each read that follows skipped records. It is about the
+/// length of a block of the log's index. It is small because records are skipped only if the wanted topics
+/// are rare. A larger read would then mostly return records of other topics.
 const FIRST_READ_BYTES: usize = 16 << 10;
 
 /// The maximum number of records that are scanned without an index. For so few records, an index lookup would take
@@ -48,8 +48,8 @@ impl Stride {
 /// The function that receives the records that were read.
 pub type Sink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
 
-/// Reads batches from the one that holds `from` on, up to the offset `to` (exclusive). The list is empty if no
-/// record is stored there yet.
+/// Reads batches, starting with the batch that contains the offset `from`, up to the offset `to` (exclusive).
+/// The list is empty if no record is stored there yet.
 ///
 /// # Errors
 /// A [`Gap`] if the records were deleted or are damaged. Any other error ends the read.
@@ -65,7 +65,7 @@ pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, Sto
     read_up_to(partition, offset, partition.end(), 1)
 }
 
-/// Reads like [`read`], but about `bytes_max` bytes.
+/// Reads like [`read`], but stops after about `bytes_max` bytes.
 ///
 /// # Errors
 /// As [`read`].
@@ -105,7 +105,7 @@ pub fn read_up_to(
     }
 }
 
-/// Returns the records of a batch with their offsets, without those below `from`.
+/// Returns the records of a batch from the offset `from` on, each with its offset.
 pub fn records(
     batch: &Batch,
     from: Offset,
@@ -113,8 +113,8 @@ pub fn records(
     records_on(batch, from, |_| true)
 }
 
-/// Returns the records of a batch that have a wanted topic, with their offsets, without those below `from`. The names
-/// of the other topics are not checked for valid UTF-8, which saves time in a batch with many topics.
+/// Returns the records of a batch that have a wanted topic and are at or after `from`, each with its offset.
+/// The names of the other topics are not checked for valid UTF-8, which saves time in a batch with many topics.
 pub fn records_on(
     batch: &Batch,
     from: Offset,

@@ -1,8 +1,8 @@
-//! Reads a partition's records one after another for the command FETCH: those on some topics, from an offset on.
+//! Reads a partition's records on the wanted topics, in order and from a given offset, for the command FETCH.
 //!
-//! A scan uses the log's indexes to skip parts that have none of the topics. The first read, and the first one after a
-//! skipped part, is small. The reads grow as long as each begins where the previous one ended. A scan returns records
-//! that may be wanted, and its caller checks each of them.
+//! A scan uses the log's indexes to skip parts that have none of the topics. Reads are small at the start and
+//! after a skipped part. They grow as long as each begins where the previous one ended. A scan may also
+//! return records that are not wanted, so its caller must check each record.
 
 use aklight_common::matcher::Matcher;
 use aklight_common::record::StoredRecords;
@@ -15,7 +15,8 @@ use crate::costly::Costly;
 use crate::error::StoreError;
 use crate::partition::Partition;
 
-/// The number of topics in a partition above which the search for the next wanted record counts as expensive work.
+/// If a partition has more topics than this limit, the search for the next wanted record counts as expensive
+/// work.
 const TOPICS_MANY: usize = 16 << 10;
 
 /// The number of bytes that a scan reads before it lets other tasks run. Reading them takes less than a millisecond.
@@ -165,8 +166,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Skips to the next offset that may hold a wanted record, and reads from there. If only a part of a batch was
-    /// read, returns that part if it may hold a wanted record.
+    /// Skips to the next offset that may hold a wanted record, and reads from there. The result is a part of a
+    /// batch if the read covered only that part and the part may hold a wanted record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
         self.from = if reader::is_near(*next, *end) {

@@ -21,8 +21,8 @@ use crate::partition::Partition;
 /// read, so that the caller's limit on bytes also limits the number of searches.
 const READ_COST_BYTES: usize = 4 << 10;
 
-/// The names of the wanted topics of a partition. The topics of all records, also of those that are skipped, are looked
-/// up here, because comparing a topic with the patterns would take several times as long.
+/// The names of the wanted topics of a partition. The topic of every record, wanted or not, is looked up in
+/// this set, because comparing it with the patterns would take several times as long.
 pub struct Names {
     names: HashSet<Box<[u8]>>,
     /// Searches a batch for the common prefix of all wanted topic names. This takes a tenth of the time needed to go
@@ -31,8 +31,8 @@ pub struct Names {
 }
 
 impl Names {
-    /// Returns the topics that match one of the patterns, have a record since the given time (microseconds since the
-    /// Unix epoch), and pass the test.
+    /// Returns the topics that match one of `patterns`, pass `test`, and have a record at or after `since_us`
+    /// (microseconds since the Unix epoch).
     #[must_use]
     pub fn of(
         partition: &Partition,
@@ -72,7 +72,7 @@ fn beginning(names: &HashSet<Box<[u8]>>) -> Vec<u8> {
     all
 }
 
-/// Returns when the first record that is kept was received, in microseconds since the Unix epoch.
+/// Returns the time at which the oldest retained record was received, in microseconds since the Unix epoch.
 #[must_use]
 pub fn first_us(partition: &Partition) -> Option<u64> {
     let start = partition.start();
@@ -136,9 +136,9 @@ fn walk_stretch(
         for batch in &batches {
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let came_in_us = when.came_in_us(base_offset, first_time_us);
-            // If the batch's timestamp is in the future, so are all later timestamps in this part of the partition, and
-            // all these records count as received at `came_in_us`. If that time is before the span, none of them
-            // belongs to it.
+            // A timestamp in the future is wrong, so `came_in_us` replaces it. All later timestamps in this
+            // part of the partition are in the future too, and get the same replacement. So if `came_in_us`
+            // is before the span, none of these records is in the span.
             let is_before = came_in_us < first_time_us && came_in_us < span.start;
             if is_before || came_in_us >= span.end {
                 return Ok(true);

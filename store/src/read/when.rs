@@ -1,13 +1,13 @@
 //! Determines when records were received, for readers that search by time.
 //!
-//! A record gets its timestamp from the clock of the broker that leads its partition. If that clock was ahead and is
-//! then corrected, the timestamp is in the future, and the partition's next timestamps are lower (see `stamp.rs`). So a
-//! partition consists of stretches. Within a stretch, timestamps never decrease. Usually there is only one stretch. A
-//! search for a time searches each stretch. A timestamp in the future is replaced by the latest time at which the
-//! record can have been received: when a later stretch began, or now.
+//! A record gets its timestamp from the broker that receives it, and the leader of its partition may correct the
+//! timestamp (see `stamp.rs`). If a clock was ahead and is then set back, the timestamp is in the future, and the
+//! partition's next timestamps are lower. So a partition consists of stretches, within which timestamps never decrease.
+//! Usually there is only one stretch. A search for a time searches each stretch. A timestamp in the future is replaced
+//! by the latest time at which the record can have been received: when a later stretch began, or now.
 //!
-//! Not handled: a timestamp in the future is recognized only until its time has come. From then on, the record counts
-//! as received at that time.
+//! Not handled: a timestamp is recognized as wrong only while it is more than `AHEAD_US_MAX` in the future. From then
+//! on, the record counts as received at that time.
 
 use std::cell::OnceCell;
 

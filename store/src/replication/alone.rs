@@ -74,7 +74,8 @@ struct Waiting {
 struct Written {
     to: Arc<Alone>,
     index: u64,
-    /// Whether the caller itself checks for the result, so that the task that applies entries need not be woken.
+    /// Whether the caller that proposed the entry will check for the result itself. If so, the task that
+    /// applies entries need not be woken.
     is_here: Arc<AtomicBool>,
     told: Option<io::Result<()>>,
 }
@@ -126,7 +127,8 @@ impl Alone {
             }
         }
         let order = Order { index: end, offset: log.bounds().end_offset, is_closed: false };
-        // If the last entries are damaged, no later entry shows which offsets are lost.
+        // If the last entries of the log are damaged, report their records as lost here. Normally the next
+        // readable entry reveals such a loss, but there is none.
         state.lose_up_to(order.offset);
         let this = Arc::new(Self {
             term,
@@ -153,8 +155,8 @@ impl Alone {
         self.failed.borrow().clone()
     }
 
-    /// Appends an entry after all that were proposed before. The answer is available at once if the log wrote the entry
-    /// at once. If the log has failed, there is no answer.
+    /// Appends an entry after all entries that were proposed before it. Returns the channel for the answer. If
+    /// the log wrote the entry immediately, the answer is already there. If the log has failed, no answer comes.
     pub(super) async fn propose(
         self: &Arc<Self>,
         proposal: Proposal,
@@ -182,8 +184,8 @@ impl Alone {
         order.index += 1;
         order.offset = Offset(order.offset.0 + u64::from(records));
         drop(order);
-        // If the log syncs this entry after this point, it wakes the task that applies entries. If the entry is synced
-        // already, it is applied here.
+        // If the entry is synced already, it is applied here. Otherwise the log syncs it later, and then
+        // wakes the task that applies entries.
         is_here.store(false, Ordering::SeqCst);
         if self.synced.load(Ordering::SeqCst) > index {
             self.apply();
@@ -210,7 +212,7 @@ impl Alone {
     fn apply_synced(&self) -> bool {
         let _turn = self.applying.lock();
         let mut has_applied = false;
-        // No entry may be applied after one that could not be applied.
+        // Once an entry has failed to apply, no later entry may be applied.
         while self.failed.borrow().is_none() {
             let synced = self.synced.load(Ordering::SeqCst);
             let is_due = |waiting: &mut Waiting| waiting.entry.log_id.index < synced;
@@ -270,8 +272,9 @@ fn first_unapplied(state: &StateMachine) -> u64 {
     state.applied().map_or(0, |id| id.index + 1)
 }
 
-/// Whether every membership in the checkpoint and in the log after it names only this broker. A membership change that
-/// was not finished when the broker stopped counts too, because another broker may already know of it.
+/// Whether this broker is the group's only member, according to the checkpoint and to all later log entries.
+/// A membership change counts even if it was unfinished when the broker stopped, because another broker may
+/// already know of it.
 async fn is_alone(me: BrokerId, state: &StateMachine, store: &mut LogStore) -> io::Result<bool> {
     let is_mine = |membership: &Membership| membership.nodes().map(|(id, _)| *id).eq([me.0]);
     let (_, stored) =

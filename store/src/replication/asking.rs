@@ -59,16 +59,16 @@ impl Group {
         self.reach(index, until).await
     }
 
-    /// Waits until this broker has applied everything that was committed on any broker when this was called. Reads that
-    /// begin after that show no older state.
+    /// Waits until this broker has applied every entry that was committed, on any broker, before this call.
+    /// Later reads therefore see all these entries.
     ///
     /// # Errors
     /// When the time is up, or the group has stopped.
     pub async fn barrier(&self, wait: Duration) -> Result<(), ProposeError> {
         if self.state.is_only_copy() && matches!(self.role(), Role::Leads(_)) {
-            // This broker has the only copy, so no other broker commits anything, and it has applied everything that it
-            // acknowledges. A broker that has just joined may apply old entries from a time when another broker had the
-            // only copy, but it does not lead then.
+            // There is nothing to wait for: no other broker has a copy, and this broker applies each entry
+            // before it acknowledges it. The role is checked too, because a broker that has just joined may
+            // be applying old entries that name another broker as the only copy. Such a broker does not lead.
             return Ok(());
         }
         let until = Instant::now() + wait;
@@ -76,8 +76,8 @@ impl Group {
         self.reach(index, until).await
     }
 
-    /// Returns the last committed entry of the group, from the answer to a request that was sent after this function
-    /// was called.
+    /// Asks the leader for the last committed entry of the group. Callers may share a request, but each uses
+    /// only a request that was sent after its own call began.
     async fn committed_anywhere(&self, until: Instant) -> Result<Option<RaftIndex>, ProposeError> {
         let Questions { sent, answered } = &*self.questions;
         let before = sent.load(Ordering::Acquire);
@@ -107,7 +107,7 @@ impl Group {
             let answer = tokio::select! {
                 biased;
                 answer = answer => answer,
-                // The leader has changed. The one that was asked may be dead, so the new one is asked.
+                // The leader has changed. Ask the new leader, because the old leader may be dead.
                 Ok(()) = roles.changed() => continue,
             };
             match answer {

@@ -41,11 +41,12 @@ pub(super) async fn start_raft(
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
 }
 
-/// Returns the configuration of openraft, with its timers. After each message from its leader, a follower trusts the
-/// leader for `election_timeout_max`. Then it waits for `election_timeout_min` to `max` more, and asks to be elected.
-/// So a leader that dies is replaced in 0.7 to 0.9 s. A heartbeat is sent every 100 ms, so four in a row must be lost
-/// or late before a follower doubts its leader. Another leader is elected only if a majority doubts the current one,
-/// because a broker that still trusts its leader votes for no other.
+/// Returns the configuration of openraft, with its timers. After each message from its leader, a follower
+/// trusts the leader for `election_timeout_max`. It then waits for a further time between
+/// `election_timeout_min` and `election_timeout_max`, and starts an election. So a leader that dies is
+/// replaced in 0.7 to 0.9 s. A heartbeat is sent every 100 ms, so four in a row must be lost or late before
+/// a follower stops trusting its leader. A new leader is elected only if a majority has stopped trusting the
+/// old leader, because a broker that still trusts its leader votes for no other broker.
 fn raft_config(id: GroupId) -> io::Result<Config> {
     Config {
         cluster_name: id.to_string(),
@@ -54,8 +55,8 @@ fn raft_config(id: GroupId) -> io::Result<Config> {
         election_timeout_min: 250,
         election_timeout_max: 450,
         enable_pre_vote: Some(true),
-        // A leader that is restarted must not continue in its old term. Its log may hold entries of that term that it
-        // has not applied, and `Role::Leads` promises that there are none.
+        // A restarted leader must not continue in its old term. `Role::Leads` promises that the leader has
+        // applied the entries from before it took over, but its log may hold unapplied entries of that term.
         enable_leader_restore: Some(false),
         max_payload_entries: 64,
         max_append_entries: Some(256),

@@ -32,14 +32,15 @@ use super::terms::Terms;
 use super::transport::{GroupId, Peer};
 use super::types::{Applied, Proposal, ProposeError, Types, log_id};
 
-/// How long a broker that has the only vote in a Raft group may take after a start to lead and to apply the entries of
-/// the log. The entries since the last checkpoint are usually applied within a second, but a slow disk gets a minute.
+/// How long a starting broker may take to become the leader and apply the log, if it is the only voter of a
+/// Raft group. Applying the entries since the last checkpoint usually takes less than a second. The limit is
+/// a minute to allow for a slow disk.
 const RECOVERY_WAIT: Duration = Duration::from_secs(60);
 
 /// How long retention waits for a purge. If it takes longer, the next round of retention tries again.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
 
-/// The number of bytes that must be free on the disk before a log that accepts no more writes is opened again.
+/// The free disk space, in bytes, that is required to reopen a log that has stopped accepting writes.
 const RENEWAL_BYTES: u64 = 1 << 20;
 
 /// What a Raft group needs to start on this broker.
@@ -56,12 +57,12 @@ pub struct GroupConfig {
     pub begin: Begin,
 }
 
-/// How a Raft group without any history begins. A group that has a history continues from there.
+/// How a new Raft group begins. A group that already has stored state ignores this setting.
 #[derive(Debug, Clone)]
 pub enum Begin {
-    /// The listed brokers have copies, and this broker is one of them. Each broker writes the group's first entry by
-    /// itself, so the running brokers can begin without the others. The first broker of the list starts an election at
-    /// once.
+    /// The listed brokers have copies, and this broker is one of them. Each broker writes the group's first
+    /// entry by itself, so the group can begin even if some of them are not running. The first broker of the
+    /// list starts an election at once.
     With(Vec<Peer>),
     /// Other brokers have copies, and will send the existing entries to this one.
     Join,
@@ -76,8 +77,8 @@ pub struct GroupError {
     cause: io::Error,
 }
 
-/// Returns what a user can do about a group that does not start. A folder of a newer release is not damaged, and the
-/// error about it already says what to do.
+/// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release
+/// wrote the data folder, because the folder is not damaged and that error already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
     if cause.kind() == io::ErrorKind::Unsupported {
         return "";
@@ -148,8 +149,8 @@ impl Group {
             }
             Begin::Join => false,
         };
-        // The group runs without openraft only if this broker knows no other brokers. Otherwise another broker may be
-        // the leader by now, because this data folder may be an old copy.
+        // The group runs without openraft only if this broker knows no other brokers. If it knows any, the
+        // data folder may be an old copy, and another broker may be the leader by now.
         let alone = if peers.others().is_empty() {
             let alone = Alone::start(peers.me(), &log, &state, &mut store).await;
             alone.map_err(|e| failed("cannot be recovered", e))?
@@ -201,8 +202,8 @@ impl Group {
     /// openraft leads, no entry is proposed, and callers have to try again.
     pub(super) async fn open_to_others(&self) -> io::Result<Raft<Types, StateMachine>> {
         let group = self.clone();
-        // This is a separate task. If the caller gives up, openraft still takes over completely. Otherwise the group
-        // could be left without any component that orders its entries.
+        // The takeover by openraft runs in a separate task, so that it completes even if the caller gives
+        // up. Otherwise the group could be left without any component that orders its entries.
         tokio::spawn(async move { group.hand_over().await }).await.map_err(io::Error::other)?
     }
 
@@ -298,9 +299,9 @@ impl Group {
         Ok(())
     }
 
-    /// Writes a checkpoint if the group is new or has none. The checkpoint holds a second copy of the membership, which
-    /// is otherwise only in the log's first entry. Without that copy, damage to the entry could leave a log that no
-    /// broker may lead.
+    /// Writes a checkpoint if the group is new or has no checkpoint. The checkpoint is a backup of the
+    /// membership, which is otherwise only in the log's first entry. Without the backup, damage to that entry
+    /// could mean that no broker can become the leader.
     fn keep_apart(&self, is_new: bool) {
         if is_new || !matches!(self.log.read_checkpoint(), Ok(Some(_))) {
             self.checkpoint_soon();
@@ -319,8 +320,8 @@ impl Group {
         !self.state.is_alone()
     }
 
-    /// Whether this broker's copy of the log might accept writes again after it is opened again: other brokers have
-    /// copies, and the disk has room.
+    /// Whether reopening this broker's copy of the log might make it writable again. This requires that other
+    /// brokers have copies and that the disk has room.
     #[must_use]
     pub fn may_be_renewed(&self) -> bool {
         self.has_copies() && self.log.check_room(RENEWAL_BYTES).is_ok()
@@ -419,8 +420,8 @@ impl Group {
         }
     }
 
-    /// Deletes the entries up to and including one that is applied: writes a checkpoint, builds a snapshot, and purges
-    /// the log.
+    /// Deletes the entries up to and including `upto`, which must already be applied. The steps are: write a
+    /// checkpoint, build a snapshot, and purge the log.
     ///
     /// # Errors
     /// When the checkpoint cannot be written, or the group has stopped.
@@ -433,7 +434,8 @@ impl Group {
         self.state.allow_purge(id, end);
         let opening = self.opening.lock().await;
         let Some(raft) = self.raft() else {
-            // openraft also builds a snapshot before it purges, and expects to find one when it takes over.
+            // Build a snapshot before the purge, as openraft would. If openraft takes over this group
+            // later, it expects to find that snapshot.
             self.state.clone().build_snapshot().await?;
             return self.log_store().purge(id).await;
         };
@@ -475,7 +477,8 @@ impl Group {
     /// # Errors
     /// When the checkpoint cannot be written. The log is complete all the same.
     pub async fn shutdown(self) -> io::Result<()> {
-        // This waits for a takeover by openraft that has begun, and prevents a later one.
+        // If openraft is just taking over the group, wait until it has finished. The flag prevents a later
+        // takeover.
         *self.opening.lock().await = true;
         match self.core() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot

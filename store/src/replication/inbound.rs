@@ -87,8 +87,9 @@ impl Group {
         // A message that does not decode ends the stream. The sender sees that and opens a new one.
         let group = self.clone();
         let requests = bodies.scan((), move |(), body| {
-            // Entries are refused if the disk has no room for them. The stream ends and the leader tries again later,
-            // so the copy recovers when there is room. A failed append would stop the copy until a restart.
+            // Refuse the entries if the disk has no room for them, because a failed append would stop this
+            // copy until a restart. A refusal only ends the stream. The leader tries again later, so the
+            // copy catches up when there is room.
             if let Err(full) = group.log.check_room(body.len() as u64) {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
@@ -139,8 +140,8 @@ impl Group {
         .boxed()
     }
 
-    /// Returns committed entries of the log from one index up to another (exclusive), as many as fit into one message.
-    /// Another broker repairs its damaged copy with them.
+    /// Returns the committed entries from index `from` up to `to` (exclusive), as many as fit into one message.
+    /// Another broker uses them to repair its damaged copy.
     ///
     /// # Errors
     /// When the log does not hold the entries.

@@ -39,9 +39,9 @@ impl LogStore {
         Self { log, state, terms }
     }
 
-    /// Purges the log up to a snapshot that was installed just before a crash, so that the log can continue after it.
-    /// openraft also does this, but not if uncommitted entries at the log's end have a later term than the snapshot's
-    /// last entry. Those entries would stay, and no entry could be appended after them.
+    /// Finishes the installation of a snapshot that a crash interrupted, by purging the log up to the snapshot.
+    /// openraft does this too, except when the log ends with uncommitted entries whose term is later than that
+    /// of the snapshot's last entry. Those entries would stay, and no entry could be appended after them.
     pub(super) async fn finish_install(&mut self) -> io::Result<()> {
         match self.state.is_ahead_of_log() {
             Some(place) => self.purge(place.log_id).await,
@@ -49,11 +49,12 @@ impl LogStore {
         }
     }
 
-    /// Writes the first entry of a group if the log is empty. This entry names the brokers that have a copy. Returns
-    /// whether the entry was written.
+    /// Writes the first entry of a group if the log is empty. This entry names the brokers that have a copy.
+    /// Returns whether the entry was written.
     ///
-    /// Every member writes the same entry, in a term before all elections, as if the other members had sent it. So the
-    /// entry is safe whatever votes were already cast, and no group depends on one particular broker to create it.
+    /// Every member writes an identical entry, as if it had received the entry from the others. The entry's
+    /// term is lower than that of any election. So writing it is safe even if votes were already cast, and no
+    /// particular broker has to be running to create the group.
     pub(super) async fn begin(&self, members: Vec<Peer>) -> io::Result<bool> {
         let bounds = self.log.bounds();
         if bounds.last.is_some() || bounds.purged.is_some() {
@@ -213,9 +214,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let (done, waiting) = oneshot::channel();
-        // The log needs the offset after the last purged entry. If the log never contained that entry, the installed
-        // snapshot gives the offset. Without such a snapshot, the offset at the log's end is used, because no records
-        // are known between the log's end and the entry.
+        // The log needs to know the offset that follows the last purged entry. If the log never contained
+        // that entry, the offset comes from the installed snapshot. If there is no such snapshot, the log's
+        // end offset is used, because no records are known between the log's end and that entry.
         let bounds = self.log.bounds();
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);
         let known = self.state.end_of(upto);
@@ -226,8 +227,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 }
 
-/// Decodes the index of the last committed entry from the bytes that a log has saved, for programs that read a folder
-/// without opening the log.
+/// Decodes the index of the last committed entry from the bytes that a log has saved. This function is for
+/// programs that read a data folder without opening the log.
 #[must_use]
 pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
     codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))

@@ -13,7 +13,8 @@ use super::group::Group;
 use super::role::{Role, role_of};
 use super::transport::Peer;
 
-/// How long a change of a group's members may take. It needs two entries, each stored by a majority.
+/// How long a change of a group's members may take. A change needs two log entries, and a majority must
+/// store each of them.
 const CHANGE_WAIT: Duration = Duration::from_secs(10);
 
 /// The brokers that have copies of a Raft group's log.
@@ -113,7 +114,7 @@ impl Group {
         self.view().members.voters.into_iter().collect()
     }
 
-    /// Gives a broker a copy without a vote. Only the leader can do this.
+    /// Adds a broker as a learner: it gets a copy of the log, but does not vote. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.
@@ -135,7 +136,7 @@ impl Group {
         self.change(ChangeMembers::ReplaceAllVoters(ids)).await
     }
 
-    /// Removes the copies of these brokers, which have no vote. Only the leader can do this.
+    /// Removes these learners (members that do not vote) from the group. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.

@@ -39,12 +39,12 @@ use super::transport::{Answers, GroupId, Kind, PeerError};
 use super::types::{LogId, Snapshot, Types, Vote};
 use super::wire;
 
-/// How long a follower may take to answer entries. This is far above the slowest sync of a healthy disk, and no longer
-/// than a few elections.
+/// How long a follower may take to acknowledge entries. This is much longer than the slowest sync of a
+/// healthy disk, but no longer than a few elections take.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a call waits for the answer to one message. openraft would wait only for the interval of a heartbeat, which
-/// is too short on a machine under load. A late answer is still useful.
+/// How long a call waits for the answer to one message. openraft's own limit is one heartbeat interval. That
+/// is too short on a machine under load, where an answer may come later and still be useful.
 const CALL_WAIT: Duration = Duration::from_millis(500);
 
 /// The size of one piece of a snapshot in bytes.
@@ -79,8 +79,8 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> Client {
-        // The metadata no longer names a broker that was removed. The group may still depend on its vote, so its
-        // address is taken from the group's list of members.
+        // The group may still need the vote of a broker that was removed from the cluster. The metadata no
+        // longer has that broker's address, so the address is taken from the group's list of members.
         let id = BrokerId(target);
         if !self.peers.knows(id) && !node.addr.is_empty() {
             self.peers.set_address(id, &node.addr);
@@ -165,9 +165,9 @@ impl RaftNetworkV2<Types> for Client {
                 })
                 .boxed()
                 .peekable();
-            // openraft delays the messages to an unreachable follower, but not the attempts to connect to it. Without
-            // this wait for the first message, openraft would try to connect to such a follower thousands of times a
-            // second.
+            // Wait for the first message before connecting. openraft delays messages to an unreachable
+            // follower, but does not delay connection attempts. So without this wait, it would try to
+            // connect thousands of times a second.
             if Pin::new(&mut bodies).peek().await.is_none() {
                 return Ok(stream::empty().boxed());
             }
@@ -245,8 +245,8 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// The unanswered messages of one stream, oldest first. Each is represented by the last entry that the follower's log
-/// has after that message.
+/// The unanswered messages of one stream, oldest first. For each message, the queue holds the id of the entry
+/// that the follower's log will end with after that message.
 type Owed = Arc<Mutex<VecDeque<Option<LogId>>>>;
 
 /// Converts answers to the form that openraft expects. If an answer is due and the follower is silent for
@@ -296,8 +296,9 @@ mod tests {
     use super::super::types::log_id;
     use super::*;
 
-    /// A test stream of a follower's answers, and the results that openraft gets for them. The test sends the answers
-    /// one by one. The constructor `of` takes the index of the last entry of each message. All entries have one term.
+    /// A test stream of a follower's answers, and the results that openraft gets for them. The test sends the
+    /// answers one by one. The constructor `of` takes the index of the last entry of each message. All entries
+    /// are in the same term.
     struct Told {
         answer: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
         told: BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>>,
@@ -324,9 +325,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_is_not_taken_for_a_later_message_without_entries() {
-        // Entry 661 was sent, and then two messages without entries, which only say that it is
-        // committed. Only the answer to the last of them shows that the follower still accepted
-        // this leader when it received that message.
+        // Entry 661 was sent, followed by two empty messages that only say that it is committed. So three
+        // answers report 661. Only the last answer proves that the follower still accepted this leader at
+        // the time of the last message.
         let mut told = Told::of(&[660, 661, 661, 661, 662]);
         assert_eq!(told.after(660), Some(660));
         assert_eq!(told.after(661), None);

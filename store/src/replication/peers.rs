@@ -1,8 +1,8 @@
 //! The other brokers of the cluster: their addresses, and a way to send them messages.
 //!
-//! [`Peers`] puts each message into an [`Envelope`] and passes it to the transport. It holds the directory of
-//! addresses, which the metadata keeps up to date, and the cluster's id, which a broker learns once, when the cluster
-//! is formed or joined.
+//! [`Peers`] puts each message into an [`Envelope`] and passes it to the transport. It also holds the brokers'
+//! addresses and the cluster's id. The addresses are kept up to date from the metadata. The id is set once,
+//! when this broker forms or joins the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -39,9 +39,9 @@ type Metrics = openraft::RaftMetrics<Types>;
 
 /// Keeps `roles` up to date until the group stops.
 ///
-/// openraft's full metrics change three times for each record, but its server metrics change only with the leader.
-/// Waiting only for changes of the server metrics saves a tenth of the CPU time for each record when records are stored
-/// one at a time.
+/// The task waits only for changes of openraft's server metrics, which change only when the leader changes.
+/// The full metrics change three times for each record. Not waiting for them saves a tenth of the CPU time
+/// when records are stored one at a time.
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
     let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
     roles.send_replace(role_of(&metrics.borrow_watched(), me));
@@ -63,8 +63,8 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     });
 }
 
-/// Whether this broker's role stays the same until `server` changes. `server` is published first, so it may be newer
-/// than `metrics`.
+/// Whether this broker's role cannot change without a change of `server`. openraft publishes `server` before
+/// `metrics`, so `server` may be the newer of the two.
 fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
     metrics.running_state.is_ok()
         && (metrics.state, metrics.current_leader) == (server.state, server.current_leader)
@@ -103,8 +103,8 @@ mod tests {
 
     const ME: BrokerId = BrokerId(1);
 
-    /// Returns metrics as openraft reports them: for a current term, with a vote in the term
-    /// `voted`, and with a last applied entry of the term `applied`.
+    /// Builds openraft metrics for a test. `voted` is the term of the vote, and `applied` is the term of the
+    /// last applied entry. The current term is given separately.
     fn told(
         state: ServerState,
         leader: Option<u64>,

@@ -36,10 +36,11 @@ use super::types::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
 };
 
-/// The number of applied bytes after which a checkpoint is due. After the process is killed, the next start has to
-/// apply at most this amount again, plus the entries that arrived while a checkpoint was written. That takes some
-/// hundredths of a second. Checkpoints must not be more frequent, because each costs two syncs plus a sync of the
-/// log. The sync of the log blocks the log's writer thread, which matters if appends do not wait for syncs.
+/// The number of applied bytes after which a checkpoint is due. After the process is killed, the next start
+/// has to apply at most this amount again, plus the entries that arrived while a checkpoint was written. That
+/// takes some hundredths of a second. More frequent checkpoints would cost too much: each needs two syncs of
+/// its own and a sync of the log. Syncing the log blocks its writer thread, and so delays even the appends
+/// that do not wait for a sync.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
 /// A committed entry.
@@ -59,7 +60,7 @@ pub struct Committed<'a> {
 
 /// The state that a group replicates. It receives each committed entry, in order and once.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies an entry. An error stops the group, so return one only if the state must not continue.
+    /// Applies an entry. An error stops the Raft group, so return an error only if it is unsafe to continue.
     ///
     /// # Errors
     /// When the entry is invalid, which means that the log is damaged.
@@ -81,8 +82,8 @@ pub trait Machine: Send + Sync + 'static {
     /// When the bytes are not a checkpoint of this machine.
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()>;
 
-    /// Returns the state before the records that begin at `start`, in the format that [`Machine::restore`] reads.
-    /// Returns `None` if the machine knows only its current state.
+    /// Returns the state as it was before the record at offset `start` was applied, in the format that
+    /// [`Machine::restore`] reads. Returns `None` if the machine knows only its current state.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let _ = start;
         None
@@ -96,7 +97,7 @@ pub(super) struct AppliedUpTo {
     end: Offset,
 }
 
-/// How far the entries of a Raft group are applied, without the state of its machine.
+/// How far the entries of a Raft group are applied. The data of the state machine is not included.
 #[derive(Debug, Clone, Default)]
 struct Progress {
     applied: Option<LogId>,
@@ -213,7 +214,7 @@ impl StateMachine {
         self.log.save_checkpoint(index, bytes)
     }
 
-    /// Allows the next snapshot, and so the next purge, to reach up to this entry.
+    /// Allows the next snapshot to cover the entries up to `upto`, so that they can be purged afterwards.
     pub(super) fn allow_purge(&self, upto: LogId, end: Offset) {
         self.progress.lock().purge_allowed = Some(AppliedUpTo { log_id: upto, end });
     }
@@ -386,7 +387,7 @@ impl StateMachine {
         }
     }
 
-    /// Writes a checkpoint in the background when one is due. No entry waits for it.
+    /// Writes a checkpoint in the background if one is due. Entries continue to be applied without waiting for it.
     pub(super) fn checkpoint_when_due(&self) {
         let due = self.progress.lock().bytes_since_checkpoint >= CHECKPOINT_BYTES;
         if !due || self.checkpointing.swap(true, Ordering::AcqRel) {
@@ -474,8 +475,8 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
             return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
         };
         let snapshot = self.snapshot_at(&progress, place)?;
-        // A snapshot that was installed in the meantime may cover more entries. It must stay, because the log is purged
-        // up to its end.
+        // A snapshot that covers more entries may have been installed in the meantime. Keep that snapshot,
+        // because the log is purged up to its last entry.
         let newest = progress.snapshot.map(|place| place.log_id);
         if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
             progress.forget_memberships_before(&log_id);

@@ -22,8 +22,8 @@ use super::types::Vote;
 /// second, it would take half a year to get that far ahead.
 const LEAP_MAX: u64 = 1 << 24;
 
-/// The margin that is used when a stored vote has an impossibly high term: the vote gets the term of the log plus
-/// this margin. At one election a second, it would take twelve days to use up the margin.
+/// A stored vote with an impossibly high Raft term is lowered to the term of the log plus this margin. At
+/// one election a second, it would take twelve days to use up the margin.
 const RESERVE: u64 = 1 << 20;
 
 /// The error for a message with a Raft term that is impossibly high.
@@ -106,7 +106,7 @@ mod tests {
         let set_back = Terms::default().read(vote(u64::MAX), 12);
         assert_eq!(set_back.leader_id.term, 12 + RESERVE);
         assert!(!set_back.committed);
-        // Brokers that never accepted the impossible term accept the lowered one.
+        // A broker that never saw the impossibly high term must accept the vote with the lowered term.
         assert_eq!(terms.check(&set_back), Ok(()));
     }
 }

@@ -102,8 +102,8 @@ impl PeerTransport for Refused {
         _ttl: Duration,
     ) -> BoxFuture<'static, Result<Answers, PeerError>> {
         if self.0.fetch_add(1, Ordering::SeqCst) >= TOO_OFTEN {
-            // The test has failed. Without this wait it would not end, because the paused clock
-            // advances only while no task is busy.
+            // The leader has retried too often, so the test has failed. Stop the retries, or the test
+            // would never end: the paused clock advances only while no task is busy.
             return pending().boxed();
         }
         ready(Err(PeerError::Unreachable("refused".to_owned()))).boxed()

@@ -22,15 +22,16 @@ use futures_util::stream::BoxStream;
 /// The version of the messages that this release writes.
 pub const WIRE_VERSION: u32 = 1;
 
-/// The maximum size of a message's body in bytes. A read for replication with its headers takes a little more than 1
-/// MiB, but a single record may be as long as the longest line, 64 MiB.
+/// The maximum size of a message's body in bytes. A replication message usually takes at most a little more
+/// than 1 MiB, headers included. The limit is much higher because a single record may be as long as the
+/// longest line of the protocol, 64 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 72 << 20;
 
 /// The kind of a message. It decides which connection carries the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub enum Kind {
-    /// Raft: entries for a follower, or only how far the log is committed.
+    /// Raft: entries for a follower. A message without entries only says how far the log is committed.
     Append = 1,
     /// Raft: a request for a vote.
     Vote = 2,

@@ -26,8 +26,8 @@ impl Proposal {
         Self { kind: BatchKind::Records, body, base_offset: None }
     }
 
-    /// Creates a proposal for a command that changes the cluster's metadata. Only records take offsets, commands take
-    /// none.
+    /// Creates a proposal for a command that changes the cluster's metadata. Unlike a record, a command does
+    /// not get an offset.
     #[must_use]
     pub fn command(bytes: Bytes, time_us: u64) -> Self {
         let body = Body { first_time_us: time_us, last_time_us: time_us, ..Body::other(bytes) };

@@ -62,7 +62,8 @@ pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<Type
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-/// Whether the log ids have no gaps, and their terms never decrease or exceed the leader's term.
+/// Whether the log ids are valid: their indexes have no gaps, their terms never decrease, and no term is
+/// higher than the leader's term.
 fn are_in_order<'a>(
     ids: impl Iterator<Item = &'a LogId>,
     first: Option<u64>,
@@ -265,7 +266,7 @@ pub fn decode_entries(body: Bytes) -> io::Result<Vec<Batch>> {
         .collect()
 }
 
-/// Encodes an index of the log, or its absence.
+/// Encodes an optional log index.
 pub(super) fn encode_index(index: Option<RaftIndex>) -> Bytes {
     let mut out = BytesMut::with_capacity(9);
     out.put_u8(u8::from(index.is_some()));

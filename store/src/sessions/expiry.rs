@@ -1,14 +1,16 @@
 //! Decides when a persistent consumer without a connection has expired.
 //!
-//! A consumer is *overdue* when the clock says that it was last connected longer ago than the expiry time. That alone
-//! is no reason to delete its positions: the brokers may have been switched off for a month, or their clock may be
-//! wrong. So a consumer has *expired* only when it stays overdue for a grace period. The grace period does not depend
-//! on the clock. It passes only while the cluster has a majority, and begins again when the broker restarts.
+//! A consumer is *overdue* when, by the wall clock, more than the expiry time has passed since it was last
+//! connected. That alone is no reason to delete its positions: the brokers may have been switched off for a
+//! month, or their clock may be wrong. So a consumer has *expired* only when it stays overdue for a grace
+//! period. The grace period does not depend on the wall clock. It passes only while the cluster has a
+//! majority, and begins again when the broker restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The longest grace period. A consumer that connects once a day keeps its positions, whatever the clock says.
+/// The longest grace period before an inactive consumer is deleted. It is long enough that a consumer that
+/// connects once a day keeps its positions, even if the clock is wrong.
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// The longest time between two checks for overdue consumers.
@@ -42,8 +44,9 @@ impl Expiry {
     }
 }
 
-/// The overdue consumers, and how much of the grace period of each has passed. The key includes the time of the
-/// consumer's last connection, so a new connection ends the grace period.
+/// The consumers that have been disconnected for longer than the expiry time, each with the elapsed part of
+/// its grace period. The key includes the time of the consumer's last connection, so a new connection cancels
+/// the grace period.
 #[derive(Debug, Default)]
 pub struct Overdue(BTreeMap<(String, u64), Duration>);
 
@@ -73,8 +76,9 @@ impl Overdue {
 mod tests {
     use super::*;
 
-    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each item of `checks` is
-    /// the hour of a check, and the time of the consumer's last connection if the consumer is overdue at that hour.
+    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each item of
+    /// `checks` is a pair. The first value is the hour of the check. The second is the time of the consumer's
+    /// last connection, or `None` if the consumer is not overdue at that hour.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
         let (mut overdue, mut previous) = (Overdue::default(), 0);

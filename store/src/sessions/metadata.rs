@@ -28,7 +28,7 @@ pub const FORMAT_LEVEL: u32 = 1;
 /// The first level at which persistent consumers can be removed.
 pub const LEVEL_FORGET: u32 = 1;
 
-/// The first level at which records can have headers, and a key or a payload that is null.
+/// The first format level at which records can have headers, a null key or a null payload.
 pub const LEVEL_HEADERS: u32 = 1;
 
 /// A change of the metadata.
@@ -43,7 +43,8 @@ pub enum MetaCommand {
         #[serde(default)]
         brokers: BTreeMap<u64, BrokerInfo>,
     },
-    /// Adds an expected broker. It becomes a member at its first start with an empty disk.
+    /// Tells the cluster to expect a new broker. That broker becomes a member when it first starts with an
+    /// empty disk.
     Expect {
         /// The broker's number. It must never have been used before.
         broker: u64,
@@ -75,7 +76,8 @@ pub enum MetaCommand {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
         positions: Vec<u64>,
-        /// Another consumer that is removed to make room for this one. Only logs of earlier releases contain it.
+        /// Another consumer that is removed to make room for the new consumer. Only earlier releases wrote
+        /// this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         instead_of: Option<String>,
     },
@@ -364,8 +366,8 @@ impl Machine for MetadataMachine {
         let state = self.state.read();
         let mut checkpoint = Vec::new();
         if state.level > 0 {
-            // The line with the format level makes the checkpoint invalid JSON, so that releases from before format
-            // levels refuse it. Otherwise they would drop the fields that they do not know.
+            // The line with the format level deliberately makes the checkpoint invalid JSON. Old releases
+            // that know no format levels then refuse it, instead of dropping the fields that they do not know.
             checkpoint.extend_from_slice(format!("{LEVEL}{}\n", state.level).as_bytes());
         }
         serde_json::to_writer(&mut checkpoint, &*state)?;
@@ -396,8 +398,8 @@ fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
     Ok(serde_json::from_slice(state)?)
 }
 
-/// Refuses a format that this release does not know. The release would misread it, or lose the data that it cannot
-/// read.
+/// Refuses a format level that this release does not know. Otherwise this release would misread the data, or
+/// lose the parts that it cannot read.
 fn check_level(level: u32) -> io::Result<()> {
     if level <= FORMAT_LEVEL {
         return Ok(());

@@ -44,8 +44,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// be lost if the log is damaged, at the cost of one small file every few minutes.
 const COMMANDS_A_CHECKPOINT: u32 = 256;
 
-/// The pause between two checkpoints. Each checkpoint holds all consumers, so ten thousand registrations must not cause
-/// ten thousand checkpoints.
+/// The minimum pause between two checkpoints. Without it, ten thousand registrations could cause ten thousand
+/// checkpoints, each of which holds all consumers.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 
 /// How long a caller waits for a command to be stored, including elections.
@@ -120,8 +120,8 @@ impl Drop for Connected {
     }
 }
 
-/// The number of consumers' acknowledgements that this broker has made durable, and the error, if any, that
-/// prevents it from storing the rest.
+/// How many acknowledgements from consumers this broker has made durable. If it cannot store the remaining
+/// acknowledgements, this also holds the error.
 #[derive(Debug, Clone, Default)]
 struct Durable {
     count: u64,
@@ -164,8 +164,8 @@ impl Sessions {
         }
     }
 
-    /// Returns the positions of a consumer that may have been connected to another broker a moment ago. Returns `None`
-    /// if the consumer is not registered.
+    /// Returns the positions of a consumer, or `None` if it is not registered. First waits until this broker's
+    /// metadata is up to date, because the consumer may have been connected to another broker a moment ago.
     ///
     /// # Errors
     /// When the positions cannot be determined at the moment.
@@ -194,8 +194,8 @@ impl Sessions {
         self.connected.lock().contains_key(id)
     }
 
-    /// Records in the metadata that the connected consumers are still in use. Some consumers acknowledge no records for
-    /// weeks.
+    /// Records in the metadata that the connected consumers are still in use. Otherwise a consumer that
+    /// acknowledges no records for weeks would expire.
     pub async fn hear_connected(&self) {
         let connected: Vec<_> = self.connected.lock().keys().cloned().collect();
         for id in connected {
@@ -297,9 +297,8 @@ impl Sessions {
         }
     }
 
-    /// Writes the acknowledgements that consumers have sent to this broker to the metadata's log, and purges this log
-    /// when it is too large. Does both until `stop` is cancelled. Then tries once more to write the remaining
-    /// acknowledgements.
+    /// Writes consumers' acknowledgements to the metadata's log, and purges the log when it is too large. Runs
+    /// until `stop` is cancelled, and then makes a last attempt to write the remaining acknowledgements.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         // These tasks run concurrently, so that a purge that has to wait does not delay acknowledgements. The purge
         // runs even if no client acknowledges here, because this broker's copy also holds the acknowledgements made at

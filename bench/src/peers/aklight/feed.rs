@@ -8,8 +8,8 @@ use memchr::{memchr, memrchr};
 use super::{number, shown};
 use crate::peers::{Feed, Found, StoredAt};
 
-/// The number of records that one FETCH asks for. When Iggy, another message broker, was measured for comparison, its
-/// client asked for the same number of records in each request.
+/// The number of records that one FETCH asks for. The same request size was used when Iggy, another
+/// message broker, was measured for comparison.
 const FETCH_RECORDS: u64 = 10_000;
 
 /// The beginning of a line that holds a record.
@@ -70,8 +70,8 @@ impl Feed for Subscription {
     }
 }
 
-/// Fetches stored records. The first FETCH covers all partitions and shows which exist. After that, each partition has
-/// one FETCH open at a time until it has no more records.
+/// Fetches stored records. The first FETCH covers all partitions, and its answer shows which partitions
+/// exist. After that, each partition is read with one FETCH at a time until it has no more records.
 pub struct Fetching {
     pattern: Vec<u8>,
     // For each partition, the offset at which its last FETCH started.

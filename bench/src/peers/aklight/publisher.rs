@@ -1,9 +1,10 @@
-//! The sending side of AKLight, which also checks the acknowledgements.
+//! Sends records to AKLight and checks the acknowledgements.
 //!
-//! Each `ACK` must name the topic of the next record that was sent. If no other connection sends, its offset must be
-//! one above the last offset of its partition. A cumulative acknowledgement (`ACKS`) contains only a number of records.
-//! For these, the publisher checks only that the broker does not acknowledge more records than were sent. A wrong
-//! acknowledgement ends the measurement with an error.
+//! Each `ACK` must name the topic of the oldest unacknowledged record. Its offset must be one above the
+//! previous offset of its partition, unless other connections send records too. A cumulative
+//! acknowledgement (`ACKS`) contains only a number of records, so the publisher checks only that the broker
+//! does not acknowledge more records than were sent. A wrong acknowledgement ends the measurement with an
+//! error.
 
 use std::sync::Arc;
 

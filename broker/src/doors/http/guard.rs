@@ -1,21 +1,23 @@
 //! Refuses requests that come from the web pages of other sites.
 //!
-//! A page of another site can make a user's browser send requests to any address that the browser can reach. So it can
-//! also reach this broker, from inside the user's network.
+//! A page of another site can make a user's browser send requests to any address that the browser can reach.
+//! So such a page can also reach this broker, from inside the user's network. Four checks prevent this:
 //!
-//! - Browsers say in `Sec-Fetch-Site` whether a request comes from a page of another site. Such requests are refused,
-//!   even for a plain `<img>`. Browsers send this header only to `https` addresses and to `localhost`.
-//! - Browsers name the page's `Origin` in every POST. It must be equal to the `Host`, or be a known name of the broker,
-//!   because a reverse proxy may replace the `Host`.
-//! - A page may let its own name resolve to the broker's address (DNS rebinding). Then `Origin` and `Host` agree, but
-//!   the name belongs to a stranger. So names that anybody could own are refused. Accepted are addresses, names without
-//!   a dot, names under domains that nobody can buy, the brokers' own names, and those of `--http-hosts`.
-//! - A POST must be JSON ([`read_json`]), because a page can send a form or a text to any address without a preflight
-//!   request. Only a custom metric may be a bare number, as scripts send it. Browsers send the `Origin` with such a
-//!   request too, so a page of another site is still refused.
+//! - Browsers say in `Sec-Fetch-Site` whether a request comes from a page of another site. Such requests are
+//!   refused, even for a plain `<img>`. Browsers send this header only to `https` addresses and to
+//!   `localhost`.
+//! - Browsers name the page's `Origin` in every POST. The `Origin` must equal the `Host`. A known name of
+//!   the broker is also accepted, because a reverse proxy may replace the `Host`.
+//! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
+//!   `Origin` and `Host` agree. So host names that a third party could own are refused. The broker accepts
+//!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, and
+//!   the names in `--http-hosts`.
+//! - A POST must be JSON ([`read_json`]), because a page can send a form or a text to any address without a
+//!   preflight request. The exception is a custom metric, which scripts may send as a bare number. Browsers
+//!   send the `Origin` with such a request too, so a page of another site is still refused.
 //!
-//! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The page's own files contain no data, so
-//! every client can get them. This way the page can show what is refused and why.
+//! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The files of the broker's own
+//! web page contain no data, so every client can get them. This lets the page show what is refused and why.
 //!
 //! This is not authentication. Every client that can connect to the port may read and change data.
 
@@ -31,11 +33,12 @@ use serde::de::DeserializeOwned;
 
 use super::{Started, problem::Problem};
 
-/// The maximum length of a request's body in bytes. A body contains some numbers, names and a reason.
+/// The maximum length of a request's body in bytes. This is enough, because a body contains only a few
+/// numbers, names and a reason text.
 pub(super) const BODY_BYTES_MAX: usize = 4096;
 
-/// The domains that nobody can register: those of RFC 6761, RFC 6762 and RFC 8375, ICANN's `.internal`, and two that
-/// routers use and that the DNS root does not delegate.
+/// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375,
+/// ICANN's `.internal`, and two domains that routers use. The DNS root does not delegate these last two.
 const PRIVATE_DOMAINS: [&str; 6] =
     [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
 
@@ -50,7 +53,8 @@ pub(super) struct Guard {
 /// The body of a request, or the reason why it cannot be read.
 pub(super) type Body = Result<Bytes, BytesRejection>;
 
-/// Passes a request on, or replies why it is refused.
+/// Passes an allowed request to the next handler. Replies to any other request with the reason for its
+/// refusal.
 pub(super) async fn check(State(guard): State<Guard>, request: Request, next: Next) -> Response {
     match guard.judge(request.headers()) {
         Ok(()) => next.run(request).await,
@@ -70,8 +74,9 @@ impl Guard {
         if let Some(origin) = text(header::ORIGIN) {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
-            // A proxy may have changed the `Host`. Then the request is accepted if the browser has sent
-            // `Sec-Fetch-Site` and the name in `Origin` cannot belong to a third party.
+            // The `Origin` may differ from the `Host`, because a proxy may have changed the `Host`. Such a
+            // request is accepted if the browser has sent `Sec-Fetch-Site` and the name in `Origin` cannot
+            // belong to a third party.
             let is_own = from.eq_ignore_ascii_case(host)
                 || self.is_named(name)
                 || site.is_some() && self.knows(name);

@@ -1,13 +1,14 @@
 //! Limits the number of HTTP connections, and how long each may last.
 //!
-//! At most [`REQUESTS_MAX`] connections are open. Event streams are counted separately. When the limit is reached, a
-//! new connection replaces one whose client is idle, sends slowly or does not read its reply ([`Places`]).
+//! At most [`REQUESTS_MAX`] connections are open. Event streams are counted separately. When the limit is
+//! reached, a new connection replaces one whose client is idle, sends slowly or does not read its reply
+//! ([`Places`]).
 //!
 //! Only a few slow requests of each kind run at the same time ([`wait_turn`]). Together they cannot use all
 //! connections, so health checks are always answered.
 //!
-//! No connection lasts longer than [`CONNECTION_MAX`], whatever happens on it. For a stream, this time starts again
-//! with each byte that the client reads.
+//! A connection is closed after [`CONNECTION_MAX`], even if it is active, unless it is an event stream. For
+//! an event stream, the time limit restarts with each byte that the client reads.
 
 use std::io;
 use std::net::IpAddr;
@@ -42,8 +43,9 @@ pub(super) const STREAMS_MAX: usize = 32;
 /// The maximum number of HTTP connections at once, including streams.
 pub const CONNECTIONS_MAX: usize = REQUESTS_MAX + STREAMS_MAX;
 
-/// How long a connection may last. For a stream, how long its client may read nothing. A scrape takes only
-/// milliseconds, and a scraper can connect again.
+/// The maximum lifetime of a connection. An event stream may last longer, and is closed only if its client
+/// reads nothing for this time. The limit does not harm scrapers, because a scrape takes only milliseconds
+/// and they can reconnect.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 
 /// How long a request waits while too many others of its kind are in progress.
@@ -57,7 +59,7 @@ pub(super) struct LimitedConnection<S> {
     pub(super) lease: Lease,
 }
 
-/// The part of a connection's state that its requests can use.
+/// The part of a connection's state that is available to request handlers.
 #[derive(Clone)]
 pub(super) struct Lease {
     place: Arc<Place>,
@@ -85,8 +87,8 @@ pub(super) async fn wait_turn(
     request: Request,
     next: Next,
 ) -> Response {
-    // The request counts towards the limit of its kind only after all of it has arrived. Otherwise, a client that sends
-    // slowly would keep the requests of others waiting.
+    // The body is read first, and only then does the request count towards the limit for its kind. Otherwise,
+    // a client that sends slowly would keep the requests of other clients waiting.
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(body, BODY_BYTES_MAX).await else {
         let text = format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete");
@@ -96,9 +98,9 @@ pub(super) async fn wait_turn(
         Problem::passing("too many requests at the moment: try again, or ask another broker")
             .into_response()
     };
-    // While the request waits, the broker may evict its connection to make room for another client. The socket then
-    // returns an error, but hyper does not use the socket while it still has received requests to process. So the
-    // request must end here.
+    // While the request waits, the broker may evict its connection to make room for another client. The
+    // socket would then return an error, but hyper does not use the socket while it has received requests to
+    // process. So hyper does not notice the eviction, and the request must be ended here.
     let place = tokio::select! {
         place = places.wait(lease.from()) => place,
         () = sleep(TURN_WAIT) => return busy(),
@@ -121,8 +123,8 @@ pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> 
     // This waits only if too many connections that were replaced by others are still closing.
     let place = places.wait(peer.ip()).await;
     place.serve(false);
-    // If the client of an event stream vanishes, the stream must not count as open for a quarter of an hour, which is
-    // how long TCP would wait. If the option cannot be set, the stream counts as open for that time.
+    // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
+    // a quarter of an hour. If the option cannot be set, that default applies.
     let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(CONNECTION_MAX));
     (socket, place)
 }

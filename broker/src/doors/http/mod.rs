@@ -52,7 +52,8 @@ use problem::Problem;
 
 pub use limited::CONNECTIONS_MAX;
 
-/// The broker's store. It is empty until the store has started, because HTTP is served earlier.
+/// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
+/// before the store.
 pub type Started = Arc<OnceLock<Arc<Store>>>;
 
 /// A handle to the store that acts on behalf of the client of this request.
@@ -74,8 +75,8 @@ where
     }
 }
 
-/// The maximum number of requests for records that are in progress or waiting at the same time. A page sends several
-/// together.
+/// The maximum number of concurrent requests for records, including requests that are waiting. The web page
+/// sends several such requests at once.
 const QUESTIONS_MAX: usize = 32;
 
 /// The maximum number of concurrent requests that change the cluster. Some of them may be waiting for a broker that

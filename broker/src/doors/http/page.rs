@@ -1,11 +1,14 @@
 //! The web page at `/`. It consists of plain files that are part of the binary.
 //!
-//! The files need no build step and load nothing from other sites. Only `metrics.js` is generated here, from the table
-//! of metrics.
+//! The files need no build step and load nothing from other sites. Only `metrics.js` is generated here, from
+//! the table of metrics.
 //!
-//! The page's security policy lets a browser run and load only what this broker serves. Anyone who starts a container
-//! can choose its name. Because of the policy, a script in such a name never runs. Browsers request every file again
-//! each time, and get status 304 if the file has not changed. So a page never mixes two versions.
+//! The page's security policy lets a browser run and load only what this broker serves. This matters because
+//! anyone who starts a container can put a script into its name. The policy prevents such a script from
+//! running.
+//!
+//! Browsers revalidate every file each time they load the page, and get status 304 if the file has not
+//! changed. So a page never mixes files of two versions.
 
 use std::sync::LazyLock;
 

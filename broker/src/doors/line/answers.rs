@@ -1,5 +1,5 @@
-//! The task of a connection that sends replies. It processes the client's commands in their order, and sends the
-//! records of subscriptions in between.
+//! Sends the replies of a connection. This task processes the client's commands in order. Between two
+//! commands, it sends the records of the client's subscriptions.
 
 use std::io;
 use std::sync::Arc;
@@ -99,9 +99,9 @@ impl Answers {
                     }
                 }
             }
-            // After a SUBSCRIBE, nothing is pushed while further commands are queued, because they may be the other
-            // SUBSCRIBEs of the same consumer. This way, a persistent consumer of several patterns receives all its
-            // unacknowledged records in offset order.
+            // After a SUBSCRIBE, no records are pushed while further commands are queued, because these may be
+            // more SUBSCRIBEs of the same consumer. A persistent consumer with several patterns therefore
+            // receives all its unacknowledged records in offset order.
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;
@@ -145,8 +145,8 @@ impl Answers {
         Ok(wake)
     }
 
-    /// Pushes the next records of the client's subscriptions. If this may take long, it runs in a way that does not
-    /// delay other connections. Returns whether more records can be pushed immediately.
+    /// Pushes the next records of the client's subscriptions. If the push may take long, other connections are
+    /// served on other threads in the meantime. Returns whether more records can be pushed immediately.
     async fn push_aside(&mut self) -> bool {
         if !self.live.is_costly() {
             return self.push();
@@ -197,8 +197,8 @@ impl Answers {
             let answer = match ticket.look() {
                 Some(answer) => answer,
                 None => {
-                    // The replies that are ready are sent before this task waits. Otherwise, a client that sends
-                    // without a pause would get them late.
+                    // Finished replies are sent before this task waits. Otherwise, they would reach a
+                    // client late if that client sends commands without a pause.
                     self.out.flush().await?;
                     ticket.settled().await
                 }
@@ -369,7 +369,8 @@ impl Answers {
     async fn cluster(&mut self) {
         let partitions = self.store.partitions_led().await;
         let mut brokers = self.store.cluster().brokers;
-        // A broker that is expected, but has not reported yet, has no address.
+        // Brokers without an address are left out. They are expected members that have not reported their
+        // status yet.
         brokers.retain(|broker| !broker.address.is_empty());
         for broker in &brokers {
             let state = if broker.state == BrokerState::Alive { "alive" } else { "dead" };
@@ -385,7 +386,8 @@ impl Answers {
     }
 }
 
-/// Returns the error for a record that may or may not be stored, because there is no result of its batch.
+/// Returns the error for a record whose batch has no result. It is then unknown whether the record is
+/// stored.
 fn no_answer() -> WireError {
     ErrorCode::Internal.with("this record may or may not be stored: repeat it with PRODUCE_ONCE")
 }

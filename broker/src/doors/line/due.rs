@@ -1,8 +1,8 @@
 //! Selects the MESSAGE lines that match the subscriptions of one connection.
 //!
-//! This module sends ranges of lines that were made once for all subscribers ([`SharedLines`]), and checks each topic
-//! only once. [`Due::show`] selects the same records in a simpler way, by checking each record. A test compares the
-//! results of both.
+//! The lines are encoded once for all subscribers ([`SharedLines`]). This module sends ranges of these
+//! lines, and matches each topic against the subscriptions only once. [`Due::show`] selects the same records
+//! in a simpler way, by checking each record. A test compares the results of both.
 
 use aklight_common::Offset;
 use aklight_store::reading::{Due, Live, Pushed};
@@ -15,13 +15,14 @@ use super::shared::{BatchLines, Numbers, SharedLines};
 #[derive(Default)]
 pub(super) struct DueLines {
     decided: Decided,
-    // Assigns numbers to the topics of batches that no other connection is expected to read. In all other batches,
-    // topics get their numbers from `SharedLines`.
+    // This connection's own table of topic numbers. It is used for batches that no other connection is
+    // expected to read. All other batches use the topic numbers of `SharedLines`.
     numbers: Numbers,
 }
 
 impl DueLines {
-    /// Reads each partition about once, and writes the lines that match this connection's subscriptions to `out`.
+    /// Makes at most one read in each partition, and writes the lines that match this connection's
+    /// subscriptions to `out`.
     ///
     /// # Errors
     /// When the log cannot be read at all.
@@ -43,8 +44,9 @@ impl DueLines {
         })
     }
 
-    /// Writes the lines of a batch that this connection must receive to `out`, in ranges that are as long as possible.
-    /// Returns the number of these lines, and the offset after the last line that was checked.
+    /// Selects the lines of a batch that this connection must receive, and writes them to `out`. Adjacent
+    /// lines are written as one range. Returns the number of written lines, and the offset after the last line
+    /// that was checked.
     fn share(&mut self, due: &Due<'_>, lines: &BatchLines, out: &mut Outbox) -> (u64, Offset) {
         let decided = &mut self.decided;
         decided.follow(lines.numbering(), due.changes());
@@ -78,11 +80,11 @@ impl DueLines {
     }
 }
 
-/// Whether the connection has a subscription for a topic, by the number of the topic.
+/// A cache that says, for each topic number, whether the connection has a subscription for that topic.
 #[derive(Default)]
 struct Decided {
-    /// The id of the topic numbering and the count of subscription changes when `wanted` was filled. `wanted` is valid
-    /// only while both are unchanged.
+    /// Two values that were saved when `wanted` was filled: the id of the topic numbering, and the count of
+    /// subscription changes. `wanted` is valid only while both are unchanged.
     state: Option<(u64, u64)>,
     wanted: Vec<Option<bool>>,
 }

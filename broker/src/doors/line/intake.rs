@@ -1,5 +1,5 @@
-//! The task of a connection that reads the client's lines. It turns them into work items, which another task answers in
-//! the same order.
+//! Reads the lines that a client sends on a connection. This task turns the lines into work items, and
+//! another task answers these items in the same order.
 
 use std::io;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use crate::places::Place;
 /// The initial limit on the number of bytes in one read of the socket.
 const READ_BYTES: usize = 64 << 10;
 
-/// The maximum number of bytes in one read. Reads grow up to this size as long as the client fills each of them. Large
-/// reads are cheaper, because the records of one read become one entry in each partition's log, and an entry costs as
-/// much as some hundred records.
+/// The maximum number of bytes in one read. Reads grow up to this size as long as the client fills each of
+/// them. Large reads are cheaper, because the records of one read become one entry in each partition's log.
+/// The overhead of an entry equals the cost of a few hundred records.
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// The minimum budget of a connection, in bytes, for lines that wait for their replies. The budget is also at least as
-/// large as two lines of the maximum length, and room for two reads is added to it. When the budget is used up, the
-/// broker stops reading, and TCP makes the client wait.
+/// The minimum memory budget of a connection, in bytes, for lines that wait for their replies. The actual
+/// budget is this value or two lines of the maximum length, whichever is larger, plus room for two reads.
+/// When the budget is used up, the broker stops reading, and TCP makes the client wait.
 const OWN_BYTES_MIN: usize = 1 << 20;
 
-/// The maximum number of work items that may wait for their replies. A separate byte budget limits the memory for
-/// their lines. This count limits the rest of their memory.
+/// The maximum number of work items that may wait for their replies. This limit bounds the memory of the
+/// items themselves. The memory of their lines is bounded by a separate byte budget.
 pub(super) const WORK_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
@@ -65,8 +65,8 @@ pub(super) struct Intake {
     own_permits: u32,
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
-    // Whether the cluster accepts records with headers, or with a null key or payload; `None` if that is not known. A
-    // refusal may take seconds, so it is kept for all lines of one read.
+    // Whether the cluster accepts records that have headers, a null key or a null payload; `None` if that is
+    // not known. The check may take seconds to fail, so a refusal is reused for all lines of one read.
     headers_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
@@ -206,8 +206,9 @@ impl Intake {
         Ok(())
     }
 
-    /// Adds the record of a PRODUCE or PRODUCE_ONCE line to the other records of this read (the run), or returns any
-    /// other command. This function is not async, because most lines are such records and need not wait.
+    /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to the other records of this read
+    /// (the run). Any other command is returned to the caller. This function is not async, because most lines
+    /// are such records and need not wait.
     #[inline]
     fn take_record<'l>(&mut self, line: &'l [u8]) -> Option<Result<Command<'l>, WireError>> {
         let command = Command::decode(line);
@@ -234,7 +235,8 @@ impl Intake {
             let is_taken = with.sequence.is_none() || self.producer.is_some();
             if is_taken && !with.extras.get().is_none() {
                 if self.headers_allowed.is_none() {
-                    // The first record with headers may have to wait for other brokers. The records before it need not.
+                    // The first record with headers may have to wait for other brokers. So the records before
+                    // it are dispatched now, and do not wait with it.
                     self.end_run().await?;
                     let allowed = self.store.allow_headers().await;
                     self.headers_allowed = Some(allowed.map_err(|e| refusal::of_store(&e)));
@@ -249,7 +251,8 @@ impl Intake {
         let quits = command == Command::Quit;
         self.end_run().await?;
         let bytes = line.len();
-        // The line is copied, so that a small line does not keep the memory of a whole read while it waits.
+        // The line is copied. Otherwise, a small line would keep the whole read buffer allocated while it
+        // waits in the queue.
         self.queue(Work::Command(Bytes::copy_from_slice(line)), bytes).await?;
         if quits { Err(Ended) } else { Ok(()) }
     }

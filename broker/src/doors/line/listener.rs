@@ -31,36 +31,37 @@ use super::intake::{Intake, Reading, WORK_MAX};
 use super::outbox::{Outbox, Writing};
 use crate::places::{Noting, Place, Places};
 
-/// How long a client may go on sending after the broker has ended the connection. If the broker closed the socket at
-/// once, the kernel could discard the last reply, because there may be input that was not read.
+/// How long the broker keeps reading a client's input after it has ended the connection. If the socket were
+/// closed at once with unread input, the kernel could discard the last reply.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The maximum number of refused connections that stay open for `LINGER` at the same time. Further refused connections
 /// receive the error message and are closed immediately.
 const REFUSALS_MAX: usize = 64;
 
-/// The pause before the next `accept` after one has failed because file descriptors or memory ran out.
+/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long clients have to read the replies that are due when the broker shuts down. This is within the ten seconds
-/// that containers are given to stop.
+/// How long clients have to read their pending replies when the broker shuts down. This is less than the ten
+/// seconds that containers are given to stop.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// How long a connection must be quiet before the broker may close it to make room for another one. This is longer than
-/// a producer with default settings is ever quiet, and shorter than the time that a new client waits for a broker
-/// before it gives up.
+/// How long a connection must be quiet before the broker may close it to make room for another one. A
+/// producer with default settings is never quiet for this long. A new client waits longer than this before
+/// it gives up on a broker.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// How long a connection must be silent before TCP checks whether the client still exists. Without this check, the
 /// connection of a machine that vanished would stay open.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// How long clients wait in the kernel's queue while a broker starts, before they are refused. A usual start takes less
-/// time.
+/// How long a starting broker lets clients wait in the kernel's queue before it begins to refuse them. A
+/// broker usually starts within this time.
 const START_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Refuses clients, and tells them the reason, until the caller drops this future. A broker that waits for the others
-/// of its cluster answers no commands. Without the reason, a client would not know that it should try another broker.
+/// Refuses clients with an error message until the caller drops this future. This is used while the broker
+/// starts or waits for the rest of its cluster, and so cannot answer commands. The message tells clients to
+/// try another broker.
 pub async fn turn_away(listener: Arc<TcpListener>) -> Infallible {
     tokio::time::sleep(START_PATIENCE).await;
     let error = ErrorCode::Unavailable.with(
@@ -139,8 +140,8 @@ async fn converse_on(socket: TcpStream, door: Arc<LineDoor>, place: Place) -> io
     converse(reading, writing, door, place).await
 }
 
-/// Serves one client, over anything that carries bytes in both directions, until either side ends the connection or the
-/// broker closes it to make room for another client.
+/// Serves one client over any bidirectional byte stream. Returns when either side ends the connection, or
+/// when the broker closes it to make room for another client.
 ///
 /// # Errors
 /// When the client has disconnected, or the broker has cut it off ([`io::ErrorKind::TimedOut`]).
@@ -164,8 +165,8 @@ pub async fn converse(
             Err(io::ErrorKind::ConnectionAborted.into())
         }
     };
-    // No more replies can be sent. The task that reads from the client (the intake) is not aborted, but ends by itself,
-    // because the records that it has accepted must reach their partitions.
+    // No more replies can be sent, so the task that reads from the client (the intake) is told to stop. It is
+    // not aborted, because it must still pass the records that it has accepted to their partitions.
     ended.cancel();
     if let Ok(reading) = intake.await
         && answered.is_ok()
@@ -177,8 +178,8 @@ pub async fn converse(
     answered
 }
 
-/// Waits until the broker evicts this connection to make room for another client. Then ends the connection, and gives
-/// it time to tell its client why.
+/// Waits until the broker evicts this connection to make room for another client. Then cancels `ended`, and
+/// waits for `LINGER` so that the reason can be sent to the client.
 async fn outstay(place: &Place, ended: &CancellationToken) {
     place.lost().cancelled().await;
     ended.cancel();

@@ -1,7 +1,8 @@
 //! Answers the commands that read records or topics once: FETCH, LAST and TOPICS.
 //!
-//! A listing (the reply to such a command) is sent while it is read, one buffer at a time, so a long one needs no more
-//! memory. An error in the middle ends the listing, and the client receives an ERR instead of the END.
+//! The reply to such a command is called a listing. It is sent one buffer at a time while the log is read,
+//! so memory use does not grow with its length. An error in the middle ends the listing, and the client
+//! receives an ERR instead of the END.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -76,7 +77,8 @@ pub async fn fetch(
                 && sent + found < max
                 && !is_current
             {
-                // The scan reached the end of this broker's copy of the log, and other brokers may have more records.
+                // The scan reached the end of this broker's copy of the log, but other brokers may have more
+                // records. So wait until the copy is up to date, and scan again.
                 sent += found;
                 store.before_reading(request.partition).await;
                 is_current = true;
@@ -96,7 +98,7 @@ pub async fn fetch(
         if sent > 0 || max == 0 || request.wait_ms == 0 {
             break;
         }
-        // There are no records yet. The client gets the replies to earlier commands before this command waits.
+        // There are no records yet, so this FETCH must wait. The replies to earlier commands are sent first.
         out.flush().await?;
         tokio::select! {
             Ok(()) = commits.changed() => {}
@@ -140,7 +142,7 @@ async fn scan(
     Ok(max - room)
 }
 
-/// Sends records until all of them, or `room` records, are sent.
+/// Sends records until none is left or `room` records have been sent.
 async fn put(
     records: &mut WantedRecords<'_>,
     lines: &mut MessageLines,

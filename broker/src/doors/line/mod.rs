@@ -41,13 +41,13 @@ pub use intake::Reading;
 pub use listener::{converse, serve, turn_away};
 pub use outbox::Writing;
 
-/// The maximum memory for long lines that are arriving on all connections together, in bytes. Few clients send such
-/// lines, but many incomplete ones must not fill the memory.
+/// The maximum memory, in bytes, that all connections together may use for partly received long lines. Few
+/// clients send long lines, but without a limit many incomplete lines could exhaust the memory.
 const LONG_LINES_BYTES: usize = 128 << 20;
 
-/// How long a connection may use its permit for a long line. After that, another connection that waits for a permit can
-/// take it, and the first connection is closed. If one address has many permits, another address can take one of them
-/// earlier.
+/// How long a connection may use its permit for a long line. After that, a waiting connection can take over
+/// the permit, and the first connection is closed. A permit can be taken over earlier if its holder's IP
+/// address has many permits and the waiting connection comes from another address.
 const LONG_LINE_MIN: Duration = Duration::from_secs(5);
 
 /// The state that all connections share.
@@ -56,10 +56,10 @@ pub struct LineDoor {
     limits: Limits,
     /// The MESSAGE lines that are made once and sent to many subscribers.
     lines: Arc<SharedLines>,
-    /// The permits for long lines. A connection needs a permit when it has received 64 KiB of a line without its end,
-    /// and keeps it until the line is complete. The number of permits is limited, so that all these lines together use
-    /// about [`LONG_LINES_BYTES`] at most. There are always at least two permits. Two lines stay within that limit too,
-    /// because `--max-line` can be at most half of the limit.
+    /// The permits for long lines. A connection needs a permit when it has received 64 KiB of a line without
+    /// its end, and keeps the permit until the line is complete. The number of permits is limited, so that all
+    /// these lines together use about [`LONG_LINES_BYTES`] at most. There are always at least two permits,
+    /// because `--max-line` can be at most half of that memory limit.
     long_lines: Arc<Places>,
 }
 

@@ -1,7 +1,8 @@
 //! The output of a connection, which is collected and written one buffer at a time.
 //!
-//! A client that reads nothing for the allowed time is cut off. If it reads again within a few seconds, it gets the
-//! rest of the current line and an error with the reason. Other clients do not wait for it.
+//! The broker cuts off a client that reads nothing for longer than the configured limit. If the client
+//! resumes reading within a few seconds, it still gets the rest of the current line and an error with the
+//! reason. A stalled client does not delay other clients.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -23,8 +24,8 @@ const LARGE: usize = 64 << 10;
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.
 const KEPT: usize = 256 << 10;
 
-/// Lines that other clients receive too are sent from a shared buffer if they are at least `SHARED_MIN` bytes long in
-/// total. It is faster to copy shorter ranges.
+/// The minimum size, in bytes, of a range of lines that is sent directly from the buffer that all
+/// subscribers share. Shorter ranges are copied, because that is faster.
 const SHARED_MIN: usize = 4 << 10;
 
 /// The maximum number of buffers in one vectored write: Linux's `IOV_MAX`.
@@ -33,7 +34,7 @@ const PIECES_MAX: usize = 1024;
 /// The size of a page of memory in bytes.
 const PAGE_BYTES: usize = 4096;
 
-/// How long a client that is cut off has to read the last error.
+/// The time that a client gets to read the final error message after the broker has cut it off.
 const FAREWELL: Duration = Duration::from_secs(5);
 
 /// The destination of the bytes for a client: a socket, or its replacement in a simulation.
@@ -42,7 +43,7 @@ pub type Writing = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 /// The output that is waiting to be written to a client.
 pub struct Outbox {
     socket: Writing,
-    /// The output of this connection only. It begins at `start`.
+    /// The output that is not shared with other connections. It begins at the index `start`.
     bytes: Vec<u8>,
     start: usize,
     /// The lines that other clients receive too. Each range of lines is paired with the position in `bytes` at which it
@@ -70,7 +71,7 @@ impl Outbox {
         }
     }
 
-    /// Makes further records include their headers.
+    /// Turns on the output of headers for all records that are added after this call.
     pub fn show_headers(&mut self) {
         self.shows_headers = true;
     }
@@ -120,7 +121,7 @@ impl Outbox {
         }
     }
 
-    /// Adds one to the records that the next `ACKS` line acknowledges.
+    /// Increments the number of records that the next `ACKS` line acknowledges.
     pub fn push_cumulative_ack(&mut self) {
         self.acks += 1;
     }
@@ -217,8 +218,8 @@ fn pieces<'a>(bytes: &'a [u8], start: usize, shared: &'a [(usize, Bytes)]) -> Ve
     pieces
 }
 
-/// Reserves `room` bytes in an empty buffer. In a large buffer, the data begins at the start of a page, because from
-/// most other positions the kernel copies large writes at a fraction of the speed.
+/// Reserves `room` bytes in an empty buffer. In a large buffer, the data is aligned to a page boundary,
+/// because the kernel copies large writes several times more slowly from most other addresses.
 pub fn make_room(bytes: &mut Vec<u8>, room: usize) {
     debug_assert!(bytes.is_empty(), "what is there would be moved");
     if bytes.capacity().max(room) < LARGE {

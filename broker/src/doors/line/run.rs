@@ -1,7 +1,8 @@
-//! A run: the PRODUCE commands that arrive in one read of a socket.
+//! Processes a run, which consists of the PRODUCE commands that arrive in one read of a socket.
 //!
-//! The records of a run go to each partition as one batch. The replies are kept as slots in the order of the commands.
-//! Each slot waits for the result of its batch, or already has its reply.
+//! Each partition receives its records from a run as one batch. Each command has a reply slot, and the slots
+//! are kept in the order of the commands. A slot either waits for the result of its batch, or already has
+//! its reply.
 
 use aklight_common::PartitionId;
 use aklight_common::record::{Once, Record};
@@ -11,7 +12,8 @@ use bytes::Bytes;
 
 use super::refusal;
 
-/// The source of the reply to one PRODUCE. One read can contain thousands of these commands, so slots are small.
+/// Says where the reply to one PRODUCE comes from. This type is kept small, because one read can contain
+/// thousands of these commands.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Slot {
     /// The reply is the result of the next record in the batch that was sent to this partition.
@@ -49,7 +51,8 @@ impl RunText {
     }
 }
 
-/// The PRODUCE commands of one read (a run) whose records are being stored, with the data for their replies.
+/// The PRODUCE commands of one socket read (a run), after their records were sent to the partitions. It
+/// holds the data that is needed to write the replies.
 pub(super) struct ProducedRun {
     pub(super) text: RunText,
     pub(super) slots: Vec<Slot>,
@@ -100,8 +103,8 @@ impl RunBuilder {
 
     /// Adds a refusal as the reply to the next command.
     pub(super) fn refuse(&mut self, error: WireError) {
-        // The error needs memory until it is sent. Its size does not depend on the length of the refused line, so a
-        // fixed number is added.
+        // The error uses memory until it is sent, so it counts towards the connection's budget. A fixed amount
+        // is charged, because the size of the error does not depend on the length of the refused line.
         self.bytes += REFUSAL_BYTES;
         self.slots.push(Slot::Refused);
         self.refusals.push(error);
@@ -147,8 +150,9 @@ impl RunBuilder {
         self.slots.push(Slot::Batch { partition, topic: self.text.span(record.topic) });
     }
 
-    /// Sends each partition its batch. Waits a few seconds for memory and for room in the partition's queue. If either
-    /// is still missing, the records are refused. The result of each batch, also a refusal, arrives in its [`Ticket`].
+    /// Sends each partition its batch. Waits up to a few seconds for memory and for room in the partition's
+    /// queue, and refuses the records if either is still unavailable. The [`Ticket`] of each batch receives
+    /// the result, which may be such a refusal.
     pub(super) async fn dispatch(&mut self) -> ProducedRun {
         let tickets = self.writer.hand_in().await;
         self.bytes = 0;

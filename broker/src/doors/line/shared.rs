@@ -1,16 +1,17 @@
-//! MESSAGE lines that are made once for many subscribers.
+//! Encodes MESSAGE lines once and shares them among many subscribers.
 //!
-//! A line does not depend on its receiver, so all subscribers can get the same lines of a batch. The lines of the
-//! latest commits are kept for subscribers that reach them a moment later. A subscriber that wants only some of the
-//! topics gets ranges of these lines. Topics are numbered, so that a subscriber checks each topic only once, and then
-//! finds the result in its own table by the number.
+//! A line does not depend on its receiver, so all subscribers can get the same lines of a batch. The lines
+//! of the latest commits are cached for subscribers that reach them a moment later. A subscriber that wants
+//! only some of the topics gets ranges of these lines. Each topic has a number. A subscriber matches a topic
+//! against its patterns only once, and stores the result in its own table under that number.
 //!
-//! Invariants: Lines are made only from committed batches, which never change. As a further precaution, kept lines are
-//! found by the index and term of the batch's Raft entry, and not by the offset of its first record. The kept lines
-//! take at most [`KEPT_BYTES_MAX`] bytes. No lines are kept while there are fewer than two subscribers.
+//! Invariants: Lines are made only from committed batches, which never change. As a further precaution, the
+//! cache key is the index and term of the batch's Raft entry, and not the offset of its first record. The
+//! cached lines take at most [`KEPT_BYTES_MAX`] bytes. No lines are cached while there are fewer than two
+//! subscribers.
 //!
-//! Lines are not kept for batches that are far from the end of the log or very long. A subscriber that reads such a
-//! batch makes the lines for itself, with its own numbers of topics, and no other subscriber waits for that.
+//! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a
+//! batch encodes the lines itself and uses its own topic numbers, so other subscribers do not wait for it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,20 +27,20 @@ use parking_lot::Mutex;
 
 use super::outbox::make_room;
 
-/// The maximum size of the lines that are kept for all partitions together, in bytes. This is enough for several reads
-/// of a fast producer. A subscriber that keeps up never lags by more.
+/// The maximum size of the cached lines of all partitions together, in bytes. This is enough for several
+/// socket reads from a fast producer. A subscriber that keeps up is never further behind than that.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
-/// The maximum number of batches whose lines are kept, however small they are. The limit is low, because every search
-/// for a batch goes through all of them.
+/// The maximum number of batches whose lines are cached, even if the batches are small. The limit is low,
+/// because the cache is searched linearly.
 const KEPT_MAX: usize = 64;
 
 /// The maximum number of topics that have a number at the same time. At this limit, all numbers are discarded and
 /// assigned anew.
 const NUMBERS_MAX: usize = 16 << 10;
 
-/// The maximum size of a batch whose lines are kept, in bytes. Other subscribers wait while the lines are made, which
-/// takes about as long as a system call.
+/// The maximum size of a batch whose lines are kept, in bytes. The size is limited because other subscribers wait while
+/// the lines are made.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// The lines of a batch are cached only if the batch is within `NEAR_RECORDS` records of the end of the log.
@@ -55,7 +56,7 @@ pub struct BatchLines {
     entry: Entry,
     base: Offset,
     text: Bytes,
-    /// The end of each line, and the number of its topic.
+    /// One pair for each line: the position at which the line ends, and the number of its topic.
     lines: Vec<(u32, u32)>,
     numbering: u64,
     /// The memory that the lines use, in bytes.
@@ -114,7 +115,7 @@ struct KeptLines {
     numbers: Numbers,
 }
 
-/// A guard that counts as one subscriber of the shared lines until it is dropped.
+/// Registers one subscriber of the shared lines. Dropping this guard removes the subscriber from the count.
 pub struct Subscriber(Arc<SharedLines>);
 
 impl Drop for Subscriber {
@@ -159,8 +160,8 @@ impl SharedLines {
         if let Some(known) = state.kept.iter().rev().find(|known| known.entry == entry) {
             return Ok(known.clone());
         }
-        // The lines are made under the lock. Other subscribers that need the same batch wait for less time than it
-        // would take them to make the lines.
+        // The lines are encoded while the lock is held. Other subscribers that need the same batch must wait,
+        // but waiting is faster than encoding the lines themselves.
         let lines = Arc::new(state.numbers.encode(entry, batch)?);
         if state.subscribers > 1 {
             state.keep(lines.clone());
@@ -185,7 +186,7 @@ impl KeptLines {
     }
 }
 
-/// Gives each topic a number. A subscriber uses the number as an index to cache whether it wants the topic.
+/// Gives each topic a number. A subscriber uses this number as an index into its cache of wanted topics.
 pub struct Numbers {
     of: HashMap<Box<[u8]>, u32, RandomState>,
     /// Identifies this numbering. The same number can mean another topic in another numbering.

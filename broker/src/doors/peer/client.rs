@@ -1,10 +1,11 @@
 //! Sends messages to other brokers: a [`PeerTransport`] over gRPC.
 //!
-//! A message that is too long is refused here, before any part of it is sent. All other errors are `Unreachable`,
-//! because after a message was sent, only a reply can tell what happened to it.
+//! A message that is too long is refused here, before any part of it is sent. All other errors are reported
+//! as `Unreachable`, because without a reply the sender cannot know whether its message was processed.
 //!
-//! The messages of a stream are read by a task of their own, and its replies by the caller. Both end together: when the
-//! replies end or are dropped, the call ends and the messages are dropped.
+//! For a stream, a separate task reads the outgoing messages, and the caller reads the replies. Both
+//! directions end together: when the replies end or are dropped, the call ends and the remaining messages
+//! are dropped.
 
 use std::error::Error;
 use std::future::ready;
@@ -84,7 +85,8 @@ struct Reading {
     links: Arc<Links>,
     link: Arc<Link>,
     replies: Streaming<wire::Reply>,
-    /// The error of a message that could not be sent. It is returned after the replies to the messages before it.
+    /// The error for a message that could not be sent. The caller receives it after the replies to all earlier
+    /// messages.
     refused: Arc<OnceLock<PeerError>>,
 }
 
@@ -107,7 +109,7 @@ impl Reading {
     }
 }
 
-/// Returns the messages before the first one that is too long to be sent.
+/// Passes on the messages of a stream, and ends the stream at the first message that is too long to be sent.
 fn up_to_a_refused_one(
     messages: BoxStream<'static, Envelope>,
     refused: Arc<OnceLock<PeerError>>,
@@ -119,8 +121,8 @@ fn up_to_a_refused_one(
     })
 }
 
-/// Returns the reply or the error of a call. If the call failed, no further messages are sent over its connection
-/// (`link`). If it only timed out, the connection is still used, until several calls in a row have timed out.
+/// Returns the reply or the error of a call. If the call failed, its connection (`link`) is no longer used.
+/// But a timeout discards the connection only if several calls in a row have timed out.
 fn outcome<T>(
     links: &Links,
     link: &Arc<Link>,

@@ -1,14 +1,14 @@
 //! One connection to another broker, over HTTP/2, with the interface that tonic needs.
 //!
-//! [`Caller`] is the service that tonic's generated client calls. It uses h2 instead of tonic's own channel (which is
-//! hyper's client) because of one case. With that channel, a stream cannot be cancelled when its other side has stopped
-//! reading. The sender waits for room in the window and does not notice that the call was cancelled. So the stream
-//! stays open for ever and keeps a part of the connection's window, and a broker that repeats its request would collect
-//! more and more open streams. Here, the body of the reply holds a guard. When the body is dropped, the guard resets
-//! the stream, whatever its sender is waiting for.
+//! [`Caller`] is the service that tonic's generated client calls. It uses h2 directly, because tonic's own
+//! channel (which is hyper's client) cannot cancel a stream whose receiver has stopped reading. The sender
+//! then waits for room in the flow-control window, and does not notice that the call was cancelled. The
+//! stream stays open forever and occupies part of the connection's window. A broker that repeats its request
+//! would accumulate such streams. In this module, the body of the reply holds a guard. When the body is
+//! dropped, the guard resets the stream, even if the sender is waiting.
 //!
-//! A connection is made once. When it is broken, [`Connection::is_broken`] says so, and the caller makes another one.
-//! This module does not reconnect.
+//! This module does not reconnect. When a connection is broken, [`Connection::is_broken`] reports it, and
+//! the caller creates a new connection.
 
 use std::error::Error;
 use std::future::{Future, poll_fn};
@@ -34,8 +34,9 @@ use tonic::codegen::Service;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_EVERY, SILENCE_MAX, STREAM_WINDOW};
 
-/// The time limit for resolving a name. The same limit applies separately to connecting to one of its addresses. The
-/// kernel retransmits a lost first packet only after a second, and by then it is better to start a new attempt.
+/// The time limit for resolving a host name. Connecting to one of its addresses has a separate limit of the
+/// same length. A longer wait is not useful: the kernel retransmits a lost first packet only after a second,
+/// and by then a new attempt is better.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of bytes of a stream that are buffered before they are sent.
@@ -51,8 +52,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Starts to connect. The attempt continues even if no caller waits for it any more. Otherwise, a name that
-    /// resolves slowly would never be resolved for callers that wait only a short time.
+    /// Starts to connect. The attempt continues even if all callers have stopped waiting. Otherwise, callers
+    /// with short timeouts could never connect to a host whose name resolves slowly.
     pub(super) fn new(address: &str) -> Self {
         let broken = CancellationToken::new();
         let connecting = tokio::spawn(connect(address.to_owned(), broken.clone()));
@@ -125,14 +126,14 @@ pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(SILENCE_MAX))
 }
 
-/// Returns when the other side does not reply to a ping in time.
+/// Pings the other side periodically. Returns only when a ping is not answered in time.
 async fn silence(pings: Option<PingPong>) {
     let Some(mut pings) = pings else { return std::future::pending().await };
     loop {
         sleep(PING_EVERY).await;
         match timeout(SILENCE_MAX, pings.ping(Ping::opaque())).await {
             Ok(Ok(_)) => {}
-            // The connection itself reports this error.
+            // The ping failed with an error. The connection itself reports that error, so it is ignored here.
             Ok(Err(_)) => return std::future::pending().await,
             Err(_) => return,
         }
@@ -171,7 +172,7 @@ async fn send(
     request: Request<Outgoing>,
 ) -> Result<Response<Incoming>, BoxError> {
     let (head, body) = request.into_parts();
-    // This waits while the number of open streams is the maximum that the other side allows.
+    // This waits if the other side's limit on open streams has been reached.
     let (response, stream) =
         sender.ready().await?.send_request(Request::from_parts(head, ()), false)?;
     let ended = CancellationToken::new();

@@ -1,13 +1,14 @@
-//! The connections to other brokers. There is one for each address and class of messages (lane), such as heartbeats or
-//! snapshots. It is made when it is first needed.
+//! Manages the connections (links) to other brokers. Messages are divided into classes (lanes), such as
+//! heartbeats or snapshots. There is one connection for each combination of address and lane. It is made
+//! when it is first needed.
 //!
-//! A connection (link) that fails is dropped. The next message makes a new connection at once, without a pause. The new
-//! connection resolves the broker's name again, because the old address may no longer be valid. If a connection accepts
-//! messages but brings no replies, because the machine is gone or the network is cut, it is dropped after
-//! [`TIMEOUTS_MAX`] messages.
+//! A connection that fails is dropped. The next message makes a new connection at once, without a pause. The
+//! new connection resolves the broker's name again, because the old address may no longer be valid. If the
+//! other machine is down or the network is cut, a connection may accept messages but deliver no replies.
+//! Such a connection is dropped after [`TIMEOUTS_MAX`] unanswered messages.
 //!
-//! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm. Calls in progress go on, and the
-//! connection closes after the last of them.
+//! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm, because calls in progress
+//! continue and the connection closes only after the last of them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use super::WIRE_BYTES_MAX;
 use super::connection::{Caller, Connection};
 use super::wire::peer_client::PeerClient;
 
-/// The maximum number of connections (links) at once: four to each of sixteen brokers, one for each class of messages.
-/// At this limit, a new connection replaces the least recently used one, for example that of a removed broker.
+/// The maximum number of connections (links) at once. This is enough for sixteen brokers with four classes
+/// of messages each. At this limit, a new connection replaces the least recently used one, such as a
+/// connection to a removed broker.
 const LINKS_MAX: usize = 64;
 
 /// The number of consecutive timeouts after which a connection is dropped. If the messages are heartbeats, this takes
@@ -47,8 +49,8 @@ pub(super) struct Links {
 #[derive(Default)]
 struct Open {
     links: HashMap<(String, Lane), Used>,
-    /// A counter that is incremented whenever a connection (link) is used. Each link stores in `last` the value at its
-    /// latest use, so the link with the lowest value is the least recently used.
+    /// A logical clock that is incremented whenever a connection (link) is used. Each use stores the current
+    /// value in the link's `last`, so the link with the lowest `last` is the least recently used.
     now: u64,
 }
 
@@ -116,7 +118,7 @@ impl Link {
         self.client.clone()
     }
 
-    /// Notes that the broker has replied, even if with an error.
+    /// Resets the count of consecutive timeouts, because the broker has replied. An error reply counts too.
     pub(super) fn note_answer(&self) {
         self.timeouts.store(0, Ordering::Relaxed);
     }
@@ -133,7 +135,8 @@ mod tests {
 
     const FOR_EVER: Duration = Duration::from_secs(30);
 
-    /// Returns a listener, and a function that returns a different address of the listener for each number.
+    /// Returns a listener and a function. The function maps each number to a different address, and all these
+    /// addresses reach the listener.
     async fn listener() -> (TcpListener, impl Fn(usize) -> String) {
         let listener = TcpListener::bind("0.0.0.0:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();

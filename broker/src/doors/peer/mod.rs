@@ -37,13 +37,13 @@ use aklight_store::transport::MESSAGE_BYTES_MAX;
 pub use client::GrpcTransport;
 pub use server::{PeerDoor, converse, serve};
 
-/// The maximum length of a message on the wire, in bytes: a body, and some room for the fields of the envelope. Of
-/// those, only the cluster's name has no fixed length.
+/// The maximum length of a message on the wire, in bytes. It allows for the largest body plus the fields of
+/// the envelope. Among these fields, only the cluster's name has a variable length.
 const WIRE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (4 << 10);
 
-/// The maximum number of bytes of one stream that are sent before the other side has read them. Replication sends the
-/// log in chunks of about 1 MiB, so the next chunks are in transit while the other side writes one. With a round-trip
-/// time of 50 ms, this still allows 80 MB/s.
+/// The flow-control window of a stream: the maximum number of bytes that are sent but not yet read by the
+/// other side. Replication sends the log in chunks of about 1 MiB, so the next chunks can be in transit
+/// while the other side writes one. With a round-trip time of 50 ms, this window still allows 80 MB/s.
 const STREAM_WINDOW: u32 = 4 << 20;
 
 /// The maximum number of unread bytes of all streams of a connection together. Eight stalled streams are enough to
@@ -57,8 +57,8 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// noticed by the first message after a long pause.
 const PING_EVERY: Duration = Duration::from_secs(10);
 
-/// How long the reply to a ping may take. The same limit applies to data that the other machine's kernel does not
-/// confirm, because the machine has lost power or the network is cut.
+/// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data,
+/// which never arrives if the other machine has lost power or the network is cut.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

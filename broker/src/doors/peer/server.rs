@@ -1,15 +1,17 @@
 //! Accepts connections of other brokers, and passes their messages to a [`PeerHandler`].
 //!
-//! Each connection runs in a task of its own, and so does each message or stream on it. If the caller gives up or
-//! disconnects, its handler is dropped at an `await`. The handler must therefore not leave an operation half done at
-//! any `await`. Work that must continue belongs in a task of its own.
+//! Each connection runs in a task of its own, and so does each message or stream on it. If the caller gives
+//! up or disconnects, its handler is dropped at an `await`. The handler must therefore not leave an
+//! operation half done at any `await`. Work that must continue belongs in a task of its own.
 //!
-//! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because they could
-//! last forever; messages that are being answered have [`DRAIN`] to finish; then all connections are closed.
+//! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because
+//! they could last forever; messages that are being answered have [`DRAIN`] to finish; then all connections
+//! are closed.
 //!
-//! A connection that sends no data, or data that is not HTTP/2, is closed. A broker connects only when it has something
-//! to send. When there are too many connections, a new one replaces one on which no message was accepted yet, or else
-//! the one that has been quiet for longest. Strangers can therefore not keep brokers out.
+//! A connection that sends no data is closed, because a broker connects only when it has something to send.
+//! A connection that does not speak HTTP/2 is closed too. When there are too many connections, a new one
+//! replaces a connection that has not sent a valid message yet. If there is no such connection, it replaces
+//! the one that has been quiet for longest. Untrusted clients therefore cannot lock brokers out.
 
 use std::io;
 use std::net::SocketAddr;
@@ -51,10 +53,10 @@ const CONNECTIONS_MAX: usize = 128;
 /// allows for one stream for each partition, and for the requests of many connected clients.
 const STREAMS_MAX: u32 = 1024;
 
-/// How long a new connection may stay open until the complete header of its first message has arrived.
+/// The time within which a new connection must send the complete header of its first message.
 const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
 
-/// The pause before the next `accept` after one has failed because file descriptors or memory ran out.
+/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a shutdown waits for messages that are being answered. A longer wait is not useful, because other brokers
@@ -98,8 +100,8 @@ pub(super) async fn serve_with(
     stopping: CancellationToken,
     first_message_max: Duration,
 ) -> io::Result<()> {
-    // This function also cancels its token when the listener fails. It uses a child token, because cancelling the
-    // caller's token would stop the whole broker.
+    // If the listener fails, this function cancels `stopping` itself. It therefore uses a child token,
+    // because cancelling the caller's token would stop the whole broker.
     let stopping = stopping.child_token();
     let door = PeerDoor { first_message_max, ..PeerDoor::new(handler, stopping.clone()) };
     let places = Places::new(CONNECTIONS_MAX, Duration::ZERO, clock);
@@ -250,7 +252,7 @@ impl Peer for Desk {
     }
 }
 
-/// Returns the messages of a stream up to the first one that cannot be read.
+/// Passes on the messages of a stream, and ends the stream at the first message that cannot be read.
 fn up_to_a_broken_one(
     messages: Streaming<wire::Envelope>,
     broken: Arc<OnceLock<Status>>,
@@ -264,7 +266,7 @@ fn up_to_a_broken_one(
 /// The remaining answers to a stream.
 struct Answering {
     answers: Answers,
-    /// The error of a message that could not be read. It is sent after the answers to the messages before it.
+    /// The error for a message that could not be read. It is sent after the answers to all earlier messages.
     broken: Arc<OnceLock<Status>>,
     stopping: CancellationToken,
 }

@@ -31,7 +31,7 @@ const FOR_EVER: Duration = Duration::from_secs(30);
 
 const MIB: usize = 1 << 20;
 
-/// Does what the body of a message says, and counts the messages.
+/// A test handler that treats the body of each message as a command. It also counts the messages.
 #[derive(Default)]
 struct Handler {
     heard: AtomicUsize,
@@ -104,7 +104,7 @@ impl PeerHandler for Door {
     }
 }
 
-/// The part of a broker that other brokers see.
+/// A test broker that consists only of the server for other brokers.
 struct Broker {
     handler: Arc<Handler>,
     address: SocketAddr,
@@ -361,8 +361,8 @@ async fn a_dead_broker_is_told_at_once_and_a_new_one_is_found_at_once() {
         assert!(ask(&transport, &peer, say("hello")).await.is_ok());
         let address = broker.kill().await;
         let gone = async {
-            // The first message may still be sent on the old connection. No message may wait for
-            // its whole time limit.
+            // The first message may still be sent on the old connection, so the test sends several.
+            // Each must fail before its time limit expires.
             let mut why = String::new();
             for _ in 0..10 {
                 why = unreachable(ask(&transport, &peer, say("hello")).await);
@@ -498,8 +498,8 @@ async fn strangers_who_say_nothing_do_not_keep_brokers_out() {
     }
     assert!(ask(&transport, &peer, say("still there")).await.is_ok(), "it keeps its place");
     assert!(ask(&GrpcTransport::new(), &peer, say("a new one")).await.is_ok());
-    // A connection that has sent only Hello messages is not trusted as a broker's connection, so it
-    // cannot displace one.
+    // A connection that has sent only Hello messages is not trusted. So it cannot displace the
+    // connection of a real broker.
     let mut answers =
         open(&transport, &peer, stream::iter([say("one")]).chain(stream::pending())).await;
     assert!(answers.next().await.expect("an answer").is_ok());

@@ -79,7 +79,8 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let header = ["STATE", "SEVERITY", "RULE", "ABOUT", "VALUE", " SINCE", "TEXT"];
     let heading = theme.quiet().add_modifier(Modifier::BOLD);
     let heading = Row::new(header.map(|name| Span::styled(name, heading)));
-    // The names are shortened in the middle here, because a table would cut off their ends.
+    // The column widths are computed here so that long names can be shortened in the middle. The table
+    // widget would cut off their ends instead.
     let widths = Layout::horizontal(widths).spacing(1).split(list);
     let widths: Vec<u16> = widths.iter().map(|column| column.width).collect();
     let abouts: Vec<String> = alerts.iter().map(|(_, alert)| alert.about()).collect();

@@ -1,8 +1,8 @@
 //! Bars, one-line curves and shortened texts, as spans for the cells of a table. Does no I/O.
 //!
-//! A sentence that is too long loses its end ([`fit`]). A name that is too long loses its middle ([`fit_name`]). If
-//! different names in a list would then look the same, they lose the beginning that they have in common
-//! ([`fit_names`]).
+//! A sentence that is too long loses its end ([`fit`]). A name that is too long loses its middle
+//! ([`fit_name`]). If different names in a list would then look the same, their common prefix is removed
+//! instead ([`fit_names`]).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ const STEPS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 pub fn bar(theme: Theme, share: f64, width: u16) -> Vec<Span<'static>> {
     let width = usize::from(width);
     let share = if share.is_finite() { share.clamp(0.0, 1.0) } else { 0.0 };
-    // Any use above 0 is visible.
+    // Any use above 0 is drawn as at least half a character, so that it is visible.
     let halves = (share * width as f64 * 2.0).round().max(f64::from(u8::from(share > 0.0)));
     let halves = halves as usize;
     let (full, half) = (halves / 2, halves % 2);
@@ -67,8 +67,8 @@ pub fn fit(text: &str, width: usize) -> String {
 
 /// Returns a name, or its beginning and its end if it is too long.
 pub fn fit_name(name: &str, width: usize) -> String {
-    // The width of the whole name is measured, because characters that are drawn as one glyph take less room than they
-    // do separately.
+    // The name is measured as a whole, not character by character, because several characters may be drawn
+    // as one narrower glyph.
     if Span::raw(name).width() <= width {
         return name.to_owned();
     }
@@ -78,8 +78,8 @@ pub fn fit_name(name: &str, width: usize) -> String {
 /// Below this width, a shortened name has no room for its beginning and its end.
 const NAME_WIDTH_MIN: usize = 4;
 
-/// Shortens names so that they can still be told apart, whether they differ at the beginning, in the middle or at the
-/// end. If different names would look the same, the beginning that they have in common is left out.
+/// Shortens names to `width` while keeping different names distinguishable, wherever they differ. If
+/// different names would look the same after shortening, their common prefix is left out.
 pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     let mut fitting: Vec<String> = names.iter().map(|name| fit_name(name, width)).collect();
     let mut alike: BTreeMap<&str, Vec<usize>> = BTreeMap::new();

@@ -55,8 +55,8 @@ pub struct Picture<'a> {
     pub curves: Vec<(&'a Series, Style)>,
     /// The unit of the numbers.
     pub scale: Scale,
-    /// The value at which the whole resource is in use, if there is such a value. The axis goes beyond it only if a
-    /// sample is higher.
+    /// The value that means 100% use of the resource, if there is such a value. The vertical axis goes
+    /// beyond this value only if a sample is higher.
     pub most: Option<f64>,
     /// The time span of the chart.
     pub span_ms: u64,
@@ -110,8 +110,8 @@ pub fn draw(theme: Theme, picture: Picture<'_>, now_ms: u64, frame: &mut Frame<'
     frame.render_widget(chart, area);
 }
 
-/// Returns the samples since `from_ms` as points, split into pieces at each gap. A piece with a single sample becomes a
-/// short line, because it would be invisible otherwise.
+/// Returns the samples since `from_ms` as points, split into pieces at each gap. A piece with a single
+/// sample is extended to a short line, because a single point would be invisible.
 fn pieces(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<(f64, f64)>> {
     let mut pieces: Vec<Vec<(f64, f64)>> = Vec::new();
     let mut before = None;
@@ -131,7 +131,8 @@ fn pieces(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<(f
     pieces
 }
 
-/// Rounds a value up to a round number, such as 40 or 60, whose half is also suitable as an axis label.
+/// Rounds a value up to a round number, such as 40 or 60. Half of the result is round too, so that it
+/// can label the middle of the axis.
 fn round_up(value: f64) -> f64 {
     let unit = 10_f64.powf(value.max(f64::MIN_POSITIVE).log10().floor());
     let steps = [1.0, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0, 10.0];

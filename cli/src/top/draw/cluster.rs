@@ -1,5 +1,5 @@
-//! The page of the cluster: the brokers, the partitions with their leaders and new records per second, and how far the
-//! copies are behind, as `aklight cluster status` shows it.
+//! The page of the cluster. It shows the brokers and, for each partition, the leader and the new records
+//! per second. Like `aklight cluster status`, it also shows how far each replica is behind the leader.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

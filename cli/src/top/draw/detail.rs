@@ -21,19 +21,20 @@ use crate::top::series::Series;
 const FACT_LINES: u16 = 3;
 const EVENT_LINES: u16 = 6;
 
-/// The widths, in characters, of the small chart that shows the minute before an event: one character for each second,
-/// or one for every two seconds on a narrow screen.
+/// The two possible widths, in characters, of the small chart that shows the minute before an event. One
+/// character covers one second on a wide screen, and two seconds on a narrow screen.
 const GLYPHS: [usize; 2] = [60, 30];
 
-/// The minimum screen width at which the chart of the minute before an event has one character for each second.
+/// The minimum screen width for the wide form of the chart that shows the minute before an event. The
+/// wide form has one character for each second.
 const WIDTH_LONG: u16 = 130;
 
-/// The width of the texts beside the chart of the minute before an event: the metric's name on the left, and its
-/// highest value on the right.
+/// The total width of the two labels beside the chart that shows the minute before an event. The left
+/// label is the metric's name, and the right label is its highest value.
 const BESIDE_GLYPHS: usize = 11;
 
-/// The longest gaps that a chart still draws a line across: between two samples, and between two means per minute
-/// (rollups).
+/// The longest time between two points that a chart still connects with a line. The first limit applies
+/// to samples, and the second to means per minute (rollups).
 const SAMPLE_GAP_MS: u64 = 15_000;
 const ROLLUP_GAP_MS: u64 = 180_000;
 

@@ -34,7 +34,7 @@ const SHAPES: [Shape; 4] = [
     Shape { bar: 6, curve: 0, disk: 0, cost: 0 },
 ];
 
-/// The longest name for which a layout has to leave room.
+/// The maximum width that is reserved for a host's name when a layout is chosen.
 const NAME_WIDTH: usize = 30;
 
 /// The time span that one character of a host's sparkline covers.
@@ -83,7 +83,8 @@ impl Shape {
         [3, bar, 11, curve, 3, bar, 11, 18].into_iter().chain(further)
     }
 
-    /// Returns the layout that leaves room for names of the length `longest`, and the room that the names then have.
+    /// Chooses the widest layout that leaves room for a name of `longest` characters. Returns the layout and
+    /// the width that remains for names.
     fn beside(longest: usize, width: u16) -> (Self, usize) {
         let room = |shape: Self| {
             // Each column needs a blank before it. The mark before the name needs two characters.
@@ -132,8 +133,8 @@ fn row<'a>(
         ]),
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
-    // While the host's clock is wrong, its error is shown in place of the network use, because there is no room for
-    // both.
+    // If the host's clock is wrong, this cell shows the clock's error instead of the network use, because
+    // there is no room for both.
     cells.push(match clock.is_empty() {
         true => flow(theme, "NET", usage.network.get(), ["↓", "↑"]),
         false => Line::styled(clock, theme.tone(Tone::Warn)).right_aligned().into(),

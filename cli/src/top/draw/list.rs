@@ -1,4 +1,5 @@
-//! The list of containers, below the hosts. It has as many columns as fit, the most useful ones first.
+//! The list of containers, below the hosts. If the screen is too narrow for all columns, the least
+//! useful columns are left out.
 
 use aklight_common::metrics::Metric;
 use ratatui::Frame;
@@ -250,7 +251,8 @@ fn cell<'a>(app: &App, theme: Theme, row: &rows::Row<'_>, show: Show, width: u16
             Some(0) | None => number("0".to_owned(), quiet),
             Some(count) => number(count.to_string(), theme.tone(Tone::Warn)),
         },
-        // A container that has ended still has its last values. They are not current, so they are not shown.
+        // The remaining cells stay empty for a container that has ended, because its last measured values are
+        // out of date.
         _ if !row.is_running() => blank(),
         Show::Uptime => number(row.uptime_ms.map(duration).unwrap_or_default(), quiet),
         Show::Curve => {
@@ -301,7 +303,7 @@ fn rate<'a>(
     number(bytes(rate), style)
 }
 
-/// Returns an empty cell. The default cell of ratatui is not suitable, because it spans no column.
+/// Returns an empty cell. The default cell of ratatui is not suitable, because its column span is 0.
 fn blank<'a>() -> Cell<'a> {
     Cell::from("")
 }

@@ -1,7 +1,8 @@
 //! Draws the screen from the state. Drawing changes nothing in the state except how far the tables are scrolled.
 //!
-//! The top line shows the pages, the number of running containers and the connection. The bottom line shows the keys,
-//! the text that is being typed, or the last message. Each page between them has a file of its own.
+//! The top line shows the pages, the number of running containers and the connection. The bottom line
+//! shows the keys, the text that is being typed, or the last message. The current page is drawn between
+//! these two lines. The code of each page is in a file of its own.
 
 mod alerts;
 mod bars;
@@ -159,7 +160,7 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Line::from(spans), area);
 }
 
-/// Returns a horizontal line with the title of the part below it.
+/// Returns a horizontal separator line that contains the title of the section below it.
 fn rule(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'static> {
     let mut spans = vec![Span::styled("─ ", theme.track())];
     spans.extend(title);

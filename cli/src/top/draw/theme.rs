@@ -1,5 +1,6 @@
-//! The colours of the screen, chosen from the 256 that terminals have in common. Words, glyphs and bold text carry the
-//! same information, so that nothing is lost with `NO_COLOR`.
+//! The colours of the screen, chosen from the standard palette of 256 terminal colours. Everything that
+//! a colour shows is also shown by a word, a glyph or bold text, so that nothing is lost with
+//! `NO_COLOR`.
 //!
 //! Only the selected line has a background colour, because the terminal may be light or dark.
 
@@ -18,7 +19,8 @@ const CURVE: Color = Color::Indexed(73);
 const BLOCKS: Color = Color::Indexed(67);
 const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
 
-/// The used fractions of a resource from which the value is shown in the warning colour and in the problem colour.
+/// The thresholds for the used fraction of a resource. From the first threshold on, the value is shown
+/// in the warning colour. From the second on, it is shown in the problem colour.
 const SHARE_WARN: f64 = 0.7;
 const SHARE_BAD: f64 = 0.9;
 

@@ -6,14 +6,16 @@
 //!              └── connection lost, temporary error ──┘
 //! ```
 //!
-//! When a consumer subscribes to several patterns, the broker may push records before it has received the last
-//! SUBSCRIBE. Such a record can arrive before older records of the remaining patterns. Acknowledging it would also
-//! acknowledge those older records, which the caller has not seen. So no acknowledgement is sent for offsets up to such
-//! a record. The acknowledgement of a later record, which arrives in order, covers them.
+//! When a consumer subscribes to several patterns, the broker may push records before it has received
+//! the last SUBSCRIBE. Such a record can arrive before older records of the remaining patterns.
+//! Acknowledging it would also acknowledge those older records, which the caller has not seen. So the
+//! client sends no acknowledgement for the early record or for any lower offset. Later records arrive in
+//! order, and acknowledging one of them covers these offsets too.
 //!
-//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition is kept. However
-//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant for the offsets of each partition:
-//! durable ≤ on the way ≤ queued. A state that holds no offset is left out of this comparison.
+//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition
+//! is kept. However quickly the caller acknowledges, only one batch is sent per round trip. Invariant
+//! for the offsets of each partition: durable ≤ on the way ≤ queued. If a partition has no offset in one
+//! of these three states, the invariant applies to the other states.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +30,9 @@ pub(super) struct Acks {
     queued: Batch,
     on_the_way: Batch,
     durable: BTreeMap<PartitionId, Offset>,
-    /// For each partition, the highest offset of a record that arrived before the broker had answered every SUBSCRIBE.
-    /// It is kept when the connection is lost, because the caller may acknowledge that record after the reconnection.
+    /// For each partition, the highest offset of any record that arrived early, before the broker had
+    /// answered every SUBSCRIBE. Such a record may have overtaken older ones. The offset is kept when the
+    /// connection is lost, because the caller may acknowledge the record after the reconnection.
     ran_ahead: BTreeMap<PartitionId, Offset>,
 }
 

@@ -1,15 +1,16 @@
 //! Starts a live subscription (one that is not persistent), and fetches the records that were stored during a
 //! disconnection.
 //!
-//! After a reconnection, the subscription fetches twice. Before it sends SUBSCRIBE, it fetches all records that it
-//! missed, however many there are. After the SUBSCRIBE, it fetches the few records that were stored since the first
-//! fetch. The second fetch must be short: the subscription reads no pushed records meanwhile, so these wait in the
-//! socket, and a broker disconnects a client that reads nothing for long. The positions in `progress` prevent
-//! duplicates where fetched and pushed records overlap.
+//! After a reconnection, the subscription fetches twice. Before it sends SUBSCRIBE, it fetches all
+//! records that it missed, however many there are. After the SUBSCRIBE, it fetches the few records that
+//! were stored since the first fetch. The second fetch must be short, because the subscription reads no
+//! pushed records during a fetch. The pushed records wait in the socket, and a broker disconnects a
+//! client that reads nothing for a long time. Fetched and pushed records may overlap, so the positions
+//! in module `progress` are used to drop duplicates.
 //!
-//! The fetches use a connection of their own to the same broker (another broker may not have received all records yet).
-//! On a shared connection, a pushed record before a listing could not be distinguished from the first line of the
-//! listing.
+//! The fetches use a separate connection. On a shared connection, the client could not tell a pushed
+//! record from the first record of the reply to a FETCH. The separate connection goes to the same
+//! broker, because another broker may not have received all records yet.
 
 use super::SubscriptionEvent;
 use super::connection::{Connection, Said};
@@ -25,8 +26,9 @@ use crate::{Offset, PartitionId};
 /// SUBSCRIBEs. The SUBSCRIBEs are sent in one packet, so there are usually only a few such records.
 const HELD_MAX: usize = 65_536;
 
-/// The number of records that one FETCH asks for when the client fetches records that it missed. They are all in memory
-/// at once, and each may be as long as the longest line of the protocol (1 MiB by default).
+/// The number of records that one FETCH asks for when the client fetches missed records. The number is
+/// small, because all records of a reply are in memory at once. Each may be as long as the longest line
+/// of the protocol (1 MiB by default).
 const CATCH_UP_RECORDS: u64 = 256;
 
 impl Task {

@@ -1,13 +1,14 @@
 //! One connection of a subscription. It keeps the requests that were sent, and matches each reply with its request.
 //!
-//! The broker replies in the order of the requests and pushes records between the replies. So a line is either a record
-//! or the reply to the oldest request. An ACK gets a reply only when it is refused. The PING after each batch of ACKs
-//! marks the end of the batch's refusals.
+//! The broker replies in the order of the requests and pushes records between the replies. So a line is
+//! either a record or the reply to the oldest request. The broker replies to an ACK only if it refuses
+//! the ACK. So the client sends a PING after each batch of ACKs. The reply to the PING shows that no
+//! more refusals will come for that batch.
 //!
-//! When the connection has been silent for long, the client checks the broker with CLUSTER. The reply names the leader
-//! of a partition only if the broker has contact with that leader. PING is not enough, because a broker that is cut off
-//! from its peers, or was removed from the cluster, still answers a PING. The client would then wait for records that
-//! can never arrive.
+//! When the connection has been silent for a long time, the client sends CLUSTER to check the broker.
+//! The reply names the leader of a partition only if the broker has contact with that leader. PING is
+//! not enough for this check, because a broker answers a PING even if it is cut off from its peers or
+//! was removed from the cluster. The client would then wait for records that can never arrive.
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,7 +39,7 @@ enum Request {
     Subscribe,
     /// The PING after a batch of ACKs.
     Barrier,
-    /// The CLUSTER that checks whether the broker still has contact with its cluster.
+    /// A CLUSTER request, which checks whether the broker still has contact with its cluster.
     Life,
     Quit,
 }
@@ -52,7 +53,8 @@ pub(super) enum Said {
     SubscriptionRefused(WireError),
     Message(Message),
     AckRefused(WireError),
-    /// Every ACK that was sent before the PING is durable, except those that were refused.
+    /// The reply to the PING after a batch of ACKs. The broker has durably stored every ACK of the batch
+    /// that it did not refuse.
     Barrier,
     /// The broker is alive and knows the leader of every partition.
     Alive,
@@ -76,7 +78,8 @@ impl Connection {
         Self { stream, cutter, out: BytesMut::new(), questions: VecDeque::new(), patience }
     }
 
-    /// Sets how long a reply may take, and how long the connection may be silent, from now on.
+    /// Sets the timeout that limits both the wait for a reply and the time for which the connection may be
+    /// silent.
     pub(super) fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
     }
@@ -157,7 +160,8 @@ impl Connection {
                     .map(Said::Message)
                     .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
             }
-            // The refused ACK is followed by a PING, whose reply is still to come. So the PING stays in the queue.
+            // This error refuses an ACK and is not the reply to the PING that follows the ACKs. So the PING stays in
+            // the queue of unanswered requests.
             (Some(Request::Barrier), Reply::Err(error)) => return Ok(Said::AckRefused(error)),
             (Some(Request::Register), Reply::OkPositions(positions)) => Said::Registered(positions),
             (Some(Request::Register), Reply::Err(error)) => Said::RegistrationRefused(error),
@@ -178,9 +182,9 @@ impl Connection {
         Ok(said)
     }
 
-    /// Waits until something was written or, if `reads` is set, something has arrived. If the broker is silent for too
-    /// long, the client sends it a request. If the broker does not reply to this request in time, the function returns
-    /// an error. It is safe to cancel the call.
+    /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. If the broker
+    /// is silent for too long, sends a CLUSTER request to check the broker. Returns an error if the broker
+    /// does not reply in time. It is safe to cancel the call.
     pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
         if !reads && self.out.is_empty() {
             return std::future::pending().await;

@@ -57,8 +57,9 @@ pub enum SubscriptionEvent {
     },
     /// A record.
     Message(Message),
-    /// The broker refused the registration, a pattern or an acknowledgement for good. The other requests are not
-    /// affected. A refused registration is tried again on the next connection.
+    /// The broker permanently refused the registration, a pattern or an acknowledgement. The other requests
+    /// are not affected. If the registration was refused, the client still tries it again on the next
+    /// connection.
     Refused(WireError),
 }
 
@@ -70,8 +71,9 @@ struct Shared {
     acked: Notify,
 }
 
-/// A consumer's subscription that reconnects by itself. Dropping it stops the background task at once, and
-/// acknowledgements that are still queued are not sent. [`Subscription::close`] sends them first.
+/// A consumer's subscription that reconnects by itself. Dropping it stops the background task at once,
+/// so queued acknowledgements are not sent. Call [`Subscription::close`] to send them before the task
+/// stops.
 #[derive(Debug)]
 pub struct Subscription {
     shared: Arc<Shared>,
@@ -110,15 +112,16 @@ impl Subscription {
         }
     }
 
-    /// Returns the highest offset of each partition whose acknowledgement is durable. A broker will never send records
-    /// up to this offset again.
+    /// Returns, for each partition, the highest offset whose acknowledgement the broker has stored durably.
+    /// No broker will send the records up to this offset again.
     #[must_use]
     pub fn acknowledged(&self) -> BTreeMap<PartitionId, Offset> {
         self.shared.acks.lock().durable().clone()
     }
 
-    /// Sends the queued acknowledgements, waits until they are durable, and ends the session. Returns false if that was
-    /// not possible (no connection, or no reply in time). The records will then be delivered again.
+    /// Sends the queued acknowledgements, waits until they are durable, and ends the session. Returns false
+    /// if there is no connection or the broker does not reply in time. In that case, the unacknowledged
+    /// records will be delivered again.
     pub async fn close(mut self) -> bool {
         self.events.close();
         // An error means that the task has already ended.

@@ -1,21 +1,25 @@
-//! Remembers which records the caller has received, so that after a reconnection it gets each remaining record once.
+//! Remembers which records the caller has received, so that no record is skipped or repeated after a
+//! reconnection.
 //!
-//! The two kinds of consumer need different state. After a reconnection, the broker sends a *persistent* consumer every
-//! record again that is not acknowledged. [`Progress::Persistent`] remembers which of them were already delivered and
-//! drops them. A *live* consumer is sent only new records and fetches those that were stored while it was disconnected.
-//! [`Progress::Live`] knows where to start the fetch and where fetched and pushed records overlap.
+//! The two kinds of consumer need different state. After a reconnection, the broker resends all
+//! unacknowledged records to a *persistent* consumer. [`Progress::Persistent`] remembers which of them
+//! were already delivered and drops them. A *live* consumer is sent only new records and fetches those
+//! that were stored while it was disconnected. [`Progress::Live`] knows where to start the fetch and
+//! where fetched and pushed records overlap.
 //!
-//! A live consumer has one position (`next`) for each pattern and partition: every record below this offset that
-//! matches the pattern was delivered, or is older than the subscription. If several patterns match a record, it counts
-//! as delivered as soon as the position of one of them is above the record's offset.
+//! A live consumer has one position (`next`) for each pattern and partition. Every matching record below
+//! this offset was either delivered or stored before the subscription began. If several patterns match a
+//! record, the subscription treats the record as delivered as soon as any of these patterns has a
+//! position above the record's offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::client::values::Message;
 use crate::{Offset, PartitionId, Pattern};
 
-/// The maximum number of delivered but unacknowledged records that are remembered, at about 16 bytes each. A caller
-/// that has more of them may get a record again after a reconnection, as the protocol allows ("at least once").
+/// The maximum number of delivered but unacknowledged records that the subscription remembers. Each
+/// takes about 16 bytes. If the caller leaves more records unacknowledged, it may get a record again
+/// after a reconnection. The protocol allows this ("at least once").
 const REMEMBERED_MAX: usize = 1 << 20;
 
 /// The records that one consumer has received.
@@ -84,7 +88,8 @@ impl Positions {
         }
     }
 
-    /// Returns the positions to fetch from, each with the number of its pattern and its partition.
+    /// Returns where to fetch missed records, as tuples of a pattern's index, a partition, and the first
+    /// offset to fetch.
     pub(super) fn gaps(&self) -> Vec<(usize, PartitionId, Offset)> {
         let patterns = self.patterns.iter().enumerate();
         patterns.flat_map(|(n, (_, p))| p.iter().map(move |(p, next)| (n, *p, *next))).collect()
@@ -94,7 +99,7 @@ impl Positions {
         &self.patterns[number].0
     }
 
-    /// Marks a record that the broker pushed as delivered. Returns false if it was delivered before.
+    /// Marks a pushed record as delivered. Returns false if it was delivered before.
     pub(super) fn note_pushed(&mut self, message: &Message) -> bool {
         let fresh = self.is_fresh(message);
         for (pattern, positions) in &mut self.patterns {
@@ -105,9 +110,9 @@ impl Positions {
         fresh
     }
 
-    /// Marks a record that was fetched for the pattern with the index `number` as delivered. Only the position of
-    /// this pattern moves, because earlier records of the other patterns may still be missing. Returns false if the
-    /// record was delivered before.
+    /// Marks a fetched record as delivered. `number` is the index of the pattern for which it was fetched.
+    /// Only the position of this pattern moves, because earlier records of the other patterns may still be
+    /// missing. Returns false if the record was delivered before.
     pub(super) fn note_fetched(&mut self, number: usize, message: &Message) -> bool {
         let fresh = self.is_fresh(message);
         self.fetched_up_to(number, message.partition, message.offset.next());

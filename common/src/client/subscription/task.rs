@@ -53,7 +53,7 @@ pub(super) struct Task {
     dialer: Dialer,
     pub(super) progress: Progress,
     pub(super) connected_before: bool,
-    /// The number of SUBSCRIBEs of a persistent consumer that are not answered yet.
+    /// The number of SUBSCRIBEs that the broker has not answered yet. Used only for persistent consumers.
     unanswered_subscribes: usize,
     /// The events that wait for room in the caller's queue.
     pub(super) pending: VecDeque<SubscriptionEvent>,
@@ -177,8 +177,8 @@ impl Task {
     }
 
     async fn begin_persistent(&mut self, connection: &mut Connection) -> Result<(), String> {
-        // Acknowledgements that the last connection may have lost are sent before the SUBSCRIBE, so that the broker
-        // does not send the acknowledged records again.
+        // The previous connection may have lost acknowledgements. They are sent again before the SUBSCRIBE, so
+        // that the broker does not resend the acknowledged records.
         let batch = self.next_batch();
         if !batch.is_empty() {
             connection.acknowledge(&batch);
@@ -260,7 +260,8 @@ impl Task {
                 self.shared.acks.lock().confirmed();
             }
             Said::Alive => self.dialer.proved(),
-            // The acknowledgements are sent again on the next connection, after a wait.
+            // The refusal is temporary, so the connection is ended. The task reconnects after a pause and sends the
+            // acknowledgements again.
             Said::AckRefused(error) if error.code.is_passing() => {
                 return Err(format!("the broker could not store an acknowledgement: {error}"));
             }

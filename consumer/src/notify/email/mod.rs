@@ -1,18 +1,21 @@
 //! Sends messages by e-mail: each recipient gets a mail of its own, which is handed to a mail server by SMTP.
 //!
-//! If one mail went to all recipients and the server refused one of them, nobody would get the mail.
+//! The mails are separate because nobody would get a shared mail if the server refused one of its
+//! recipients.
 //!
 //! The server's address defines how the connection is protected. `smtps://` is TLS from the beginning. `smtp://` with
 //! `?tls=required` is STARTTLS (with `opportunistic`, only if the server supports it). `smtp://` alone is not
 //! protected. The certificate must be signed by an authority that the machine trusts, or by one in the file that
 //! `SSL_CERT_FILE` names.
 //!
-//! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its answer was lost, the
-//! mail is sent again. Delivery is therefore at least once, and mail programs show the copies of one Message-ID as one.
+//! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its
+//! answer was lost, the mail is sent again. Delivery is therefore at least once, but mail programs show
+//! mails with the same Message-ID only once.
 //!
-//! Many servers refuse a client whose greeting (EHLO) has no full host name. Containers and many machines have none, so
-//! the domain of the sender's address is used. If that is no full name either (`root@localhost`), an IP address is
-//! used, as the standard asks for (RFC 5321, 4.1.4).
+//! Many servers refuse a client whose greeting (EHLO) has no full host name. Containers and many
+//! machines have no such name, so the domain of the sender's address is used instead. If that domain is
+//! not a full host name either (`root@localhost`), an IP address is used, as RFC 5321, section 4.1.4,
+//! asks.
 //!
 //! A mail that the server accepted has the status `sent` and not `delivered`, because nobody reports what the next
 //! server does with it.
@@ -36,12 +39,14 @@ use crate::alerts::Destination;
 /// Why a mail cannot be written.
 type MailError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The maximum number of mails a minute to each recipient. Nobody reads more, and mail servers may treat more as spam.
+/// The maximum number of mails per minute to each recipient. Nobody would read more mails, and mail
+/// servers may treat a higher rate as spam.
 const PER_MINUTE: u32 = 20;
 
-/// The factor by which the timeout for a mail server is longer than for other delivery services. The timeout covers the
-/// time from the connection to the answer. Many servers check a mail for spam and viruses before they answer, and a
-/// mail that is accepted after the timeout would be sent again.
+/// The timeout for a mail server, as a multiple of the timeout for other delivery services. It covers
+/// the time from connecting until the answer. It is longer because many servers check a mail for spam
+/// and viruses before they answer. If a server accepted a mail only after the timeout, the mail would be
+/// sent twice.
 const SLOWER: u32 = 6;
 
 /// The e-mail settings, as given on the command line or in the environment.
@@ -173,8 +178,8 @@ fn greeting(names: [&str; 2]) -> ClientId {
     full.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
 }
 
-/// Returns whether a server that requires a full host name accepts this name. A name that ends in `.localdomain` does
-/// not count, because it is the default of some systems.
+/// Returns whether `name` is a fully qualified host name, as many mail servers require. A name that ends
+/// in `.localdomain` is rejected, because that is only a default on some systems.
 fn is_full_host_name(name: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -218,7 +223,7 @@ impl Email {
         let mail = self.mail(letter).map_err(|error| Failure::Permanent {
             reason: format!("the mail cannot be created: {error}"),
         })?;
-        // The transport's own timeout covers only the connection.
+        // The whole send gets a timeout here, because the transport's own timeout covers only connecting.
         match tokio::time::timeout(self.patience, self.transport.send(mail)).await {
             Ok(Ok(_)) => Ok(Found { sid: None, arrived: false }),
             Ok(Err(error)) => Err(unsent(&error)),

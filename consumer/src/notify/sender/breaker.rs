@@ -23,8 +23,8 @@ pub struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a breaker that allows requests. After `failures_max` failures in a row it allows none for a while: for
-    /// `open` at first, and never for longer than `open_max`.
+    /// Creates a circuit breaker that initially allows requests. After `failures_max` failures in a row, it
+    /// blocks requests. The first pause lasts for `open`, and no pause is longer than `open_max`.
     #[must_use]
     pub fn new(failures_max: u32, open: Duration, open_max: Duration) -> Self {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
@@ -44,7 +44,8 @@ impl Breaker {
         self.open_until_ms.map_or(now_ms, |until| until.max(now_ms))
     }
 
-    /// Records a successful request. Returns whether requests are allowed again because of it.
+    /// Records a successful request. Returns true if this success closes the circuit breaker, so that
+    /// requests are allowed again.
     pub fn success(&mut self) -> bool {
         self.failures = 0;
         self.open_ms = self.open_first_ms;

@@ -22,13 +22,14 @@
 //!     the question is refused             ─▶ delivered
 //! ```
 //!
-//! A new message begins with Send. A message that may have been sent before a crash begins with Ask, or with Follow if
-//! the service's id of it is known. In Send and Ask, a message that is too old to be news is given up (dead). In
-//! Follow, the number of questions is limited, and the message counts as delivered unless the service says that it
-//! failed.
+//! A new message begins with Send. A message that may have been sent before a crash begins with Ask, or
+//! with Follow if the service's id of it is known. In Send and Ask, a message is given up (dead) when it
+//! reaches its maximum age. In Follow, the number of questions is limited, and the job reports the
+//! message as delivered unless the service says that it failed.
 //!
-//! Attempts to send are not counted, because an outage may last for any time. After a temporary failure, the message is
-//! tried again until it is too old to be news. The pauses between attempts double up to a limit.
+//! Attempts to send are not counted, because an outage may last for any time. After a temporary failure,
+//! the message is tried again until it reaches its maximum age. The pauses between attempts double up to
+//! a limit.
 //!
 //! If a delivery service cannot be asked whether it has a message, the message is sent again under the same reference
 //! (Send instead of Ask). The pauses before these attempts double without a limit, because a receiver that accepts
@@ -88,13 +89,13 @@ pub struct Job {
     pub template: bool,
     /// The earliest time of the next request, in milliseconds of a monotonic clock.
     pub due_ms: u64,
-    /// Why the last attempt failed, if the next one may succeed.
+    /// The reason why the last attempt failed, if the failure may be temporary.
     pub trouble: Option<String>,
     /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
     /// needed any more.
     pub held_up_ms: Option<u64>,
-    /// The ids of the earlier messages about the same alerts to the same recipient. They are sent first, so that the
-    /// end of an alert is not reported before its beginning.
+    /// The ids of earlier messages that have the same recipient and are about the same alerts. They are sent
+    /// before this message, so that the end of an alert is not reported before its beginning.
     pub behind: Vec<u64>,
     ends_ms: u64,
     looks_up: bool,
@@ -103,8 +104,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Creates the job that delivers `notice`. `maybe_sent` says that the message may have been sent before, and
-    /// `looks_up` that the delivery service can be asked for a message.
+    /// Creates the job that delivers `notice`. `maybe_sent` says whether the message may have been sent
+    /// before. `looks_up` says whether the delivery service can be asked if it already has a message.
     #[must_use]
     pub fn new(
         notice: Notice,
@@ -152,8 +153,9 @@ impl Job {
         self.stage == Stage::Send && !self.maybe_sent
     }
 
-    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
-    /// accepts requests. The result may be earlier than that, because a message is given up at its maximum age.
+    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the
+    /// delivery service accepts requests. The result is earlier than `allowed_ms` if the message reaches its
+    /// maximum age first and must be given up.
     #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
@@ -278,7 +280,8 @@ impl Job {
                 }
                 self.follow_later(now_ms, patience)
             }
-            // The delivery service accepted the message and gives no further information about it.
+            // The delivery service refuses to give the status. It had already accepted the message, so the job
+            // reports the message as delivered.
             Err(Failure::OutsideWindow { .. } | Failure::Permanent { .. }) => {
                 Step::Delivered { arrived: false }
             }

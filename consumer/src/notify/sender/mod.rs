@@ -14,9 +14,9 @@
 //! when it is sent. So if its alerts change while it waits, the message is changed, or removed if it is no longer
 //! needed.
 //!
-//! If a delivery service has a problem and does not accept a message for a while, the message is reported as delayed
-//! (held up), so that another channel sends its alerts. The sender keeps trying until the message is too old to be
-//! news.
+//! If a delivery service has a problem and does not accept a message for a while, the message is
+//! reported as delayed (held up), so that another channel sends its alerts. The sender keeps trying
+//! until the message reaches its maximum age.
 //!
 //! Limits: there are at most 256 jobs at once, and further messages wait in the queue. The number of messages a minute
 //! is limited. Nothing is sent while the circuit breaker is open. Before a message is sent, its age, the circuit
@@ -46,8 +46,8 @@ use crate::alerts::{Alert, Notice};
 
 pub use self::patience::Patience;
 
-/// The maximum number of messages that the task has accepted and not finished. It equals the maximum number of
-/// unsent messages that the consumer's state holds for one channel, such as e-mail.
+/// The maximum number of unfinished messages in the sending task. It equals the number of unsent
+/// messages that the consumer's state can hold for one channel, such as e-mail.
 const JOBS_MAX: usize = NOTICES_MAX;
 
 /// The number of messages that may be sent at once before the rate limit delays them.
@@ -113,8 +113,8 @@ pub struct Sender {
     limiter: DefaultDirectRateLimiter,
     breaker: Breaker,
     jobs: Vec<Job>,
-    /// Reports for the engine that are sent next. Each is an [`Event::Changed`]: it says that the alerts of a message
-    /// have changed before the message was sent.
+    /// The events that wait to be sent to the engine. Each is an [`Event::Changed`], which says that the
+    /// alerts of a message changed before the message was sent.
     changed: Vec<Event>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service asked to wait.
     paused_until_ms: u64,
@@ -250,8 +250,8 @@ impl Sender {
         notice.telling(left, &self.consumer)
     }
 
-    /// Returns the jobs for which `job` has to wait: their messages must be sent first, and the delivery service is not
-    /// yet known to have them.
+    /// Returns the jobs for which `job` has to wait. These are the jobs whose messages must be sent first
+    /// and are not yet known to be accepted by the delivery service.
     fn before<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Job> {
         let untold = self.jobs.iter().filter(|other| other.is_untold());
         untold.filter(|other| job.behind.contains(&other.notice.id))

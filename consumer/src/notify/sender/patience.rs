@@ -14,28 +14,33 @@ pub struct Patience {
     pub backoff_first: Duration,
     /// The maximum pause between attempts. Jitter can at most double it.
     pub backoff_max: Duration,
-    /// The number of failures in a row after which no requests are made for a while (the circuit breaker opens).
+    /// The number of consecutive failures that opens the circuit breaker. While the breaker is open, no
+    /// requests are made.
     pub breaker_failures: u32,
-    /// How long no requests are made after `breaker_failures` failures in a row (the circuit breaker is open). The time
-    /// doubles whenever the first request after such a pause fails.
+    /// How long the circuit breaker stays open, so that no requests are made, after `breaker_failures`
+    /// consecutive failures. This time doubles whenever the first request after such a pause fails.
     pub breaker_open: Duration,
-    /// The maximum time in which no requests are made after failures (the circuit breaker is open).
+    /// The maximum time for which the circuit breaker stays open. While the breaker is open, no requests are
+    /// made.
     pub breaker_open_max: Duration,
-    /// The pauses before the requests for the status of an accepted message, one for each request. Each pause begins
-    /// after the previous request. After the last request, the message counts as sent.
+    /// The pauses between the status requests for a message that the delivery service has accepted. Each
+    /// element is the pause before one status request, counted from the previous request. After the last
+    /// request, the consumer treats the message as sent.
     pub follow_up: Vec<Duration>,
-    /// How long a message must have waited undelivered before the rule's fallback channel is used. The message is still
-    /// tried meanwhile.
+    /// How long a message may stay undelivered before the consumer uses the rule's fallback channel. The
+    /// consumer also keeps trying the original channel.
     pub fallback_after: Duration,
-    /// How long a run of the consumer tries to send a message. Temporary failures are retried for all of this time.
-    /// After that, the alert is considered out of date, and the message is kept as undeliverable (a dead letter).
+    /// How long the consumer tries to send a message. The time starts again if the consumer is restarted.
+    /// Temporary failures are retried for all of this time. After that, the alert is considered out of date,
+    /// and the message is kept as undeliverable (a dead letter).
     pub age_max: Duration,
 }
 
 impl Default for Patience {
-    /// Returns values that are suitable for messages to people. An alert should arrive within seconds if possible, or
-    /// within a few minutes by another channel. After an outage of at most half an hour, it should arrive within a
-    /// minute. These values do not limit how long Twilio keeps a message that it has accepted: up to four hours.
+    /// Returns values that are suitable for messages to people. An alert should arrive within seconds if
+    /// possible, or within a few minutes by another channel. If an outage lasts at most half an hour, the
+    /// alert should arrive within a minute of the end of the outage. However, Twilio may keep an accepted
+    /// message for up to four hours, regardless of these values.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),

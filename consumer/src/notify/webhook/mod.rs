@@ -1,12 +1,13 @@
-//! Sends each message to a webhook as one POST, with a body that a template makes.
+//! Sends each message to a webhook as one POST, whose body is rendered from a template.
 //!
 //! Every attempt to send a message carries the same `Idempotency-Key`, because the message may be sent twice. If the
 //! consumer is killed, or the answer does not come, it is unknown whether the message was accepted, and a webhook
-//! cannot be asked. Delivery is therefore at least once, and a receiver that checks the key sees each message once.
+//! offers no way to find out. Delivery is therefore at least once, and a receiver that checks the key sees each
+//! message once.
 //!
 //! An answer of 2xx means that the message was accepted. After 408, 429 and 5xx it is sent again (after the time in
-//! `Retry-After`, if it is given). Every other answer is final. This includes redirects, because the message is only
-//! for the address that was set.
+//! `Retry-After`, if it is given). Every other answer is final. Redirects are not followed, because the message is
+//! meant only for the configured address.
 
 pub mod services;
 pub mod template;
@@ -48,7 +49,7 @@ pub struct WebhookArgs {
     pub webhook_template: Option<String>,
 }
 
-/// Why the webhook cannot be used as it is set up.
+/// An error in the settings of a webhook.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
     /// The file with the webhook's address cannot be read.
@@ -59,7 +60,8 @@ pub enum WebhookError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The value is not an HTTP address. It is not shown, because it may contain a token.
+    /// The value is not an HTTP address. The error message does not show the value, because the value may
+    /// contain a token.
     #[error(
         "a webhook's address is not an http:// or https:// address: write AKLIGHT_WEBHOOK_URL=https://host/path"
     )]
@@ -121,7 +123,8 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// Returns the name that distinguishes this webhook from the others. It is safe to show.
+    /// Returns the name that distinguishes this webhook from the others. The name contains no secret, so it
+    /// is safe to show.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name

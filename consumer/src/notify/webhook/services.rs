@@ -1,4 +1,5 @@
-//! The webhook services that AKLight supports: the body that each expects, and the address by which it is recognized.
+//! The webhook services that AKLight supports. For each service, this module defines the request body and recognizes
+//! the service's addresses.
 //!
 //! Sources: <https://docs.slack.dev/reference/methods/chat.postMessage>,
 //! <https://docs.discord.com/developers/resources/webhook#execute-webhook>, <https://docs.ntfy.sh/publish/>,

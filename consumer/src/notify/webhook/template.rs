@@ -1,4 +1,5 @@
-//! Makes the body that is sent to a webhook, from a user's template (Jinja, by minijinja) or a built-in one.
+//! Renders the body of a webhook request from a user's template or a built-in template. Templates are written in
+//! Jinja and rendered by the crate minijinja.
 //!
 //! A template can use `title` (one line), `text` (one line for each alert), `state` (`firing` or `resolved`),
 //! `severity` (the highest of the alerts that fire, or of all alerts if none fires), `priority` (`urgent`, `high`,
@@ -12,11 +13,11 @@
 //! `fit(4096, "bytes")` counts bytes. Write it after the filters that make a text longer, and before `tojson`.
 //! - `slack` and `discord` escape what the service reads as markup.
 //!
-//! `title` and every `text` contain no mention and no link, in whatever service they are shown
+//! `title` and every `text` are sanitized, so that no service shows a part of them as a mention or a link
 //! ([`crate::notify::harmless`]). The other values are inserted unchanged.
 //!
-//! When a template is read, it is filled in with an example alert. So its mistakes are found at the start and not at
-//! the first alert.
+//! When a template is read, it is filled in with an example alert. So mistakes in the template are found at startup,
+//! and not when the first alert fires.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -79,7 +80,8 @@ pub enum TemplateError {
 }
 
 impl Template {
-    /// Returns the template of a service, or the one in a file, for a webhook at `url`.
+    /// Returns the template for the webhook at `url`. `name` is either the name of a service with a built-in
+    /// template or the path of a template file.
     ///
     /// # Errors
     /// [`TemplateError`].
@@ -137,7 +139,8 @@ impl Template {
     }
 }
 
-/// Implements the filter `fit`: keeps the whole lines that fit, and adds how many lines were left out.
+/// Implements the template filter `fit`. It keeps as many whole lines as fit into the length `max`, and
+/// appends the number of lines that were left out.
 fn fit_lines(text: &str, max: usize, unit: Option<&str>) -> Result<String, minijinja::Error> {
     let count = match unit {
         None | Some("characters") => Count::Characters,

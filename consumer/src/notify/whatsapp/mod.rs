@@ -4,7 +4,7 @@
 //! looked up by recipient, sender and day before it is sent again. The reply `201 queued` does not mean that a message
 //! was delivered: its status is polled until Twilio reports the final result.
 //!
-//! Left out: callbacks from Twilio, which would need an address that Twilio can reach.
+//! Callbacks from Twilio are not supported, because the consumer would need an address that Twilio can reach.
 
 pub mod settings;
 pub mod twilio;

@@ -1,8 +1,9 @@
 //! A client for Twilio's Messages resource: sends messages, looks them up and asks for their status.
 //!
-//! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many requests),
-//! code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is permanent,
-//! because Twilio advises against logic for each code. After a timeout or an incomplete reply, the result is unknown.
+//! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many
+//! requests), code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is
+//! permanent, because Twilio advises against handling each error code separately. After a timeout or an incomplete
+//! reply, the result is unknown.
 
 use std::time::Duration;
 
@@ -39,9 +40,9 @@ mod code {
     pub(super) const TOO_MANY: u32 = 20429;
 }
 
-/// The number of recent messages that are searched to find out whether Twilio has accepted a message. Twilio lists
-/// the newest messages first. This number is enough, because the consumer sends fewer messages while the result of
-/// one message is unknown.
+/// The number of recent messages that are searched to find out whether Twilio has accepted a message.
+/// Twilio lists the newest messages first. The search need not go further back, because the consumer
+/// never sends this many other messages while the result of one message is unknown.
 const LOOKED_THROUGH: &str = "200";
 
 /// A client for one Twilio account.
@@ -113,8 +114,9 @@ impl Twilio {
         }
     }
 
-    /// Looks for a message to `to` with `reference` in its text, sent on `day` (YYYY-MM-DD) or later. The outer error
-    /// means that the look-up failed, the inner one that the message failed.
+    /// Searches the messages that were sent to the recipient `to` on `day` (YYYY-MM-DD) or later. Returns
+    /// the status of the message whose text contains `reference`. An error in the outer `Result` means that
+    /// the search failed. An error in the inner `Result` means that the message could not be delivered.
     ///
     /// # Errors
     /// [`Failure`].
@@ -139,8 +141,8 @@ impl Twilio {
         Ok(list.messages.iter().find(is_it).map(fate))
     }
 
-    /// Asks for the status of a message. The outer error means that the request failed, the inner one that the message
-    /// failed.
+    /// Asks for the status of a message. An error in the outer `Result` means that the request failed. An
+    /// error in the inner `Result` means that the message could not be delivered.
     ///
     /// # Errors
     /// [`Failure`].
@@ -214,7 +216,8 @@ fn fate(message: &MessageJson) -> Result<Found, Failure> {
 }
 
 fn unsent(error: &reqwest::Error) -> Failure {
-    // The text of the error contains the URL, and the URL contains the account. So this text is not part of the reason.
+    // The error's own text is left out of the reason, because it contains the URL, which identifies the
+    // Twilio account.
     let reason = |what: &str| format!("{what} ({})", source_text(error));
     if let Some(reason) = distrusted("Twilio", &source_text(error)) {
         Failure::Permanent { reason }

@@ -1,8 +1,9 @@
-//! Ends the threshold alerts of topics that receive no more samples, because it is unknown whether the threshold is
-//! still passed.
+//! Ends the threshold alerts of topics that receive no more samples, because it is unknown whether the value is still
+//! beyond the threshold.
 //!
-//! A machine or a container may stop as a whole, which a rule with `absent` detects. Or only a part of it stops, and
-//! the other parts are still measured: for example, a container no longer runs, or a file system was unmounted.
+//! There are two cases. In the first, all samples of a machine or a container stop. A rule with the key `absent`
+//! detects this. In the second, only some topics stop, and the others are still measured. This happens when a
+//! container no longer runs or a file system is unmounted, for example.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -16,12 +17,13 @@ use crate::rules::machine::{Phase, TopicState, end};
 /// The reason why an alert ends when its topic receives no more samples.
 const STOPPED: &str = "it sends no more samples, so it is not known whether this still holds";
 
-/// How long a part of a machine, such as a container, must send no samples before it counts as stopped. A container
-/// that is restarted at once keeps its alerts.
+/// How long a part of a machine, such as a container, must send no samples before it counts as stopped.
+/// Because of this delay, a container that is restarted at once keeps its alerts.
 const PART_GONE_AFTER_MS: u64 = 30_000;
 
-/// The number of samples that must arrive for another topic of the same container or machine before a silent topic
-/// counts as stopped. One sample is not enough: after a pause in all samples, some topics resume before others.
+/// A silent topic counts as stopped only after another topic of the same container or machine has
+/// received this number of samples. One sample would not be enough, because after a pause in all
+/// samples, some topics resume before others.
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
@@ -62,8 +64,8 @@ impl Book {
         verdicts
     }
 
-    /// Ends the threshold alerts for which `has_stopped` returns true. A topic is checked only if its name has the
-    /// prefix `begin` and `is_meant` returns true for it.
+    /// Ends the threshold alerts for which `has_stopped` returns true. A topic is checked only if its name
+    /// starts with `begin` and if `is_meant` returns true for the topic.
     fn end_thresholds(
         &mut self,
         begin: &str,

@@ -1,18 +1,20 @@
-//! The stored state of a topic under a rule: whether the rule fires, and since when. Each time in it is either by the
-//! clock of the machine that measures (the source) or by the consumer's clock.
+//! The stored state of a topic under a rule: whether the rule fires, and since when. Each timestamp in
+//! the state comes from one of two clocks: the clock of the measuring machine (the source), or the
+//! consumer's clock.
 
 use serde::{Deserialize, Serialize};
 
 use super::super::condition::{Growth, Mean, Measured};
 use super::Reading;
 
-/// The number of samples that must be missing before a rule can report this. One sample may be lost, and the next one
-/// late.
+/// The number of sampling intervals that must pass without a sample before a rule can report missing
+/// samples. This tolerates one lost sample followed by one late sample.
 const INTERVALS_MISSED: u64 = 3;
 
-/// The maximum gap, in milliseconds, between two samples beyond the limit for which the value counts as beyond the
-/// limit during the whole gap. If the rule's duration `for` is longer, that duration is the maximum instead. The
-/// values within a longer gap are unknown. Samples are usually much less than a minute apart.
+/// The maximum gap between two samples, in milliseconds, that does not interrupt a condition. If both
+/// samples are beyond the limit, the value is assumed to be beyond the limit during the whole gap. The
+/// values within a longer gap are unknown. If the rule's duration `for` is longer than this constant,
+/// that duration is the maximum instead. Samples are usually much less than a minute apart.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.
@@ -55,7 +57,8 @@ pub struct TopicState {
     /// of this topic. It shows whether this topic is still measured.
     #[serde(skip)]
     pub missed: u32,
-    /// The value of the newest sample, or the growth or mean if the rule compares that.
+    /// The value that the rule compared last. This is the value of the newest sample, unless the rule
+    /// compares a growth or a mean.
     pub value: f64,
     /// The time since which all samples have met the condition that ends the alert, or 0 if the last sample did not
     /// meet it. The time is by the clock of the measuring machine. The alert ends when the condition has held for long
@@ -66,11 +69,11 @@ pub struct TopicState {
     /// was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ended_ms: u64,
-    /// How long the rule's `clear` condition must hold to end the current alert, if this alert fired soon after the
-    /// previous one had ended.
+    /// How long the rule's `clear` condition must hold to end the current alert. This is set only if the
+    /// alert fired soon after the previous alert had ended.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub relapse_ms: u64,
-    /// Whether a reminder was not sent, because of a mute, for example, and must be sent later.
+    /// Whether a reminder was held back, for example by a mute, and must be sent later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reminder_owed: bool,
     /// The growth of the counter, for rules that compare growth.
@@ -100,7 +103,7 @@ impl TopicState {
         }
     }
 
-    /// Adjusts the times of samples after the clock of the machine that measures was changed by `by_ms`, so that
+    /// Adjusts the times of samples after the measuring machine's clock was changed by `by_ms`, so that
     /// measured durations stay correct.
     fn source_clock_set(&mut self, by_ms: i64) {
         self.sample_ms = self.sample_ms.saturating_add_signed(by_ms);
@@ -166,17 +169,17 @@ impl TopicState {
         matches!(self.phase, Phase::Firing { .. })
     }
 
-    /// Whether no sample has arrived for at least `after_ms` and for at least `INTERVALS_MISSED` times the usual time
-    /// between two samples. Silence before `watching_since_ms` does not count, because this consumer could not receive
-    /// samples then.
+    /// Whether the topic counts as silent. The time without a sample must be at least `after_ms`, and also
+    /// at least `INTERVALS_MISSED` sampling intervals. Silence before `watching_since_ms` does not count,
+    /// because this consumer could not receive samples then.
     #[must_use]
     pub fn is_silent(&self, after_ms: u64, now_ms: u64, watching_since_ms: u64) -> bool {
         let unheard_ms = now_ms.saturating_sub(self.heard_ms.max(watching_since_ms));
         unheard_ms >= self.silence_ms(after_ms)
     }
 
-    /// Returns how long samples must be missing before a rule reports this. `after_ms` is the time that the rule
-    /// specifies. The result is longer if the topic is measured too rarely for that time.
+    /// Returns how long a topic must be silent before a rule reports missing samples. This is the rule's own
+    /// duration `after_ms` or `INTERVALS_MISSED` sampling intervals, whichever is longer.
     pub(super) fn silence_ms(&self, after_ms: u64) -> u64 {
         after_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }

@@ -42,8 +42,8 @@ impl Change {
     pub(super) fn apply_in_part(&self, bytes: &mut Vec<u8>, dice: &mut Dice) {
         match self {
             Self::Write(at, written) => {
-                // Half of the writes are kept or lost as a whole. Of the others, each sector is kept or lost on its
-                // own.
+                // In half of the cases, a write is kept or lost as a whole. In the other half, the write is torn: each
+                // of its sectors is kept or lost independently.
                 let (keep_all, tear) = (dice.below(2) == 0, dice.below(2) == 0);
                 let mut from = 0;
                 while from < written.len() {

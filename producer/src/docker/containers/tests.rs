@@ -366,8 +366,8 @@ fn killed_for_memory_is_what_the_engine_its_event_or_the_kernel_says() {
         scene.tick();
         let told = way(&mut scene);
         assert_eq!((&told[0].1["oom_killed"], &told[0].1["failed"]), (&1.into(), &1.into()));
-        // The container engine may forget the kill. The state still reports it, until the container
-        // is started again.
+        // The container engine may forget the out-of-memory kill. The producer's state samples must still report
+        // the kill until the container is started again.
         scene.seen(ended(137), None);
         let killed = |told: Told| {
             let state = told.into_iter().find(|(topic, _)| topic.ends_with("/state"));
@@ -419,8 +419,8 @@ fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
 fn a_restart_by_the_engine_is_told_in_place_of_a_start() {
     let mut scene = Scene::new(Filter::default());
     scene.seen(running(ID, "web"), None);
-    // The restart is so fast that the container already runs again when the container engine is
-    // asked how it ended.
+    // The restart is so fast that the container is running again by the time the producer asks the container
+    // engine about its end.
     let told = scene.seen(restarted(1), Some(Action::Die(Some(1))));
     assert_eq!(events(&told), ["die"]);
     assert_eq!(told[0].1["exit_code"], 1);
@@ -575,7 +575,8 @@ fn no_more_than_so_many_are_watched() {
     assert_eq!(scene.containers.count(), CONTAINERS_MAX);
 }
 
-/// Returns the field `failed` of the last state sample and of the last `die` event.
+/// Returns two values of the field `failed`: one from the last state sample, and one from the last `die`
+/// event.
 fn failed(told: &[(String, Json)]) -> (Json, Json) {
     let last = |fits: &dyn Fn(&(String, Json)) -> bool| {
         told.iter().rfind(|record| fits(record)).expect("a record").1["failed"].clone()
@@ -631,8 +632,8 @@ fn one_that_fails_again_and_again_has_not_failed_once_it_is_stopped() {
     assert_eq!(failed(&told).0, 0);
 }
 
-/// Returns the network in the last `info` record of each container, and whether the container has
-/// samples of its network traffic.
+/// Returns two values for each container: the network named in its last `info` record, and whether the
+/// container has samples of its network traffic.
 fn networks_of(scene: &mut Scene, names: [&str; 3]) -> [(Json, bool); 3] {
     let mut told = scene.tick();
     told.extend(scene.tick());

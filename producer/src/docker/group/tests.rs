@@ -135,8 +135,8 @@ fn v1_controllers_are_folders_of_their_own_and_the_unified_one_has_the_pressure(
 fn a_process_of_somebody_else_is_not_taken_for_the_containers() {
     let tree = v2("system.slice/sshd.service", "0::/system.slice/sshd.service\n");
     assert!(read(&tree, ID, 77).is_none());
-    // The container's group is found without its process. The network is not read, because process
-    // 77 does not belong to the container.
+    // Process 77 does not belong to the container. The container's group is still found by its id, but the
+    // network counters of that process are not read.
     let tree = v2(&format!("docker/{ID}"), "0::/system.slice/sshd.service\n");
     assert!(read(&tree, ID, 77).expect("files").network.is_none());
 }

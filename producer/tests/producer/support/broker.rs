@@ -152,7 +152,7 @@ impl FakeBroker {
         self.records().into_iter().filter(|record| record.topic == topic).collect()
     }
 
-    /// Returns how many records arrived that were already stored.
+    /// Returns the number of duplicate records that the broker has received.
     pub fn repeats(&self) -> usize {
         self.shared.memory().repeats
     }

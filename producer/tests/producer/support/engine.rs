@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 #[derive(Default)]
 struct Memory {
-    /// Answers by path, without the version and the query.
+    /// The answer for each request path. The paths contain neither the API version nor the query.
     answers: BTreeMap<String, Value>,
     /// Paths that are answered with an error.
     refused: BTreeSet<String>,
@@ -81,7 +81,8 @@ impl FakeEngine {
         self.shared.memory().hanging.insert(path.to_owned());
     }
 
-    /// Adds or replaces a container. `inspected` is added to the fields that each container has.
+    /// Adds or replaces a container. The container's description consists of default fields and
+    /// the fields in `inspected`.
     pub fn put(&self, id: &str, name: &str, inspected: Value) {
         let mut whole = json!({"Id": id, "Name": format!("/{name}"),
             "Created": "2026-11-26T01:20:36.185443259Z", "RestartCount": 0,

@@ -63,8 +63,8 @@ impl Producer {
         fs::read_to_string(&self.log).expect("a log")
     }
 
-    /// Returns the child process that has this name in `ps`, and that `ps aux` shows with this name
-    /// as its whole command line.
+    /// Returns the id of the child process called `name`. Both its short name (in `ps`) and its
+    /// whole command line (in `ps aux`) must match `name`.
     pub fn collector(&self, name: &str) -> Option<u32> {
         // The kernel keeps 15 bytes of the short name.
         let short = &name[..name.len().min(15)];
@@ -80,7 +80,8 @@ impl Producer {
         self.collector("docker_collector")
     }
 
-    /// Returns the collectors that always run, as soon as they have their names.
+    /// Waits until the three collectors that always run have set their process names. Returns
+    /// their process ids.
     pub fn collectors(&self) -> [u32; 3] {
         ["cpu_collector", "mem_collector", "disk_collector"]
             .map(|name| wait_until(name, || self.collector(name)))
@@ -123,7 +124,8 @@ fn children(parent: u32) -> Vec<u32> {
         .collect()
 }
 
-/// Returns whether a process runs. A process that has ended and was not waited for does not run.
+/// Returns whether a process is running. Returns false for a zombie, which is a process that has
+/// ended but was not waited for.
 pub fn alive(pid: u32) -> bool {
     state_and_parent(pid).is_some_and(|(state, _)| state != 'Z')
 }

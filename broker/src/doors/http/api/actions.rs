@@ -21,7 +21,7 @@ const KEY: &[u8] = b"alerts";
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
 
-/// The name that is stored for the user if the request does not contain one.
+/// The user name that is stored with an action if the request names no user.
 const SOMEBODY: &str = "page";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,8 +84,8 @@ impl Action {
         }
     }
 
-    /// Checks the fields of an alert rule for mistakes that a user can make in a form. They are reported here because
-    /// consumers treat the rule like a rule from a rules file, and only log its mistakes.
+    /// Checks the fields of an alert rule for mistakes that a user can make in a form. Without this check, the
+    /// user would not see the mistakes, because consumers only log them, as they do for a rules file.
     fn check_rule(&self) -> Result<(), Problem> {
         let Self { action, rule, fire, r#for, severity, .. } = self;
         let Some(fire) = fire else {

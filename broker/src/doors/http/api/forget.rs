@@ -57,8 +57,8 @@ pub(super) async fn answer(
             Err(error) => return Err(error.into()),
         }
     }
-    // The new record goes to the partition with the newest record of this machine or consumer, so that readers get the
-    // new record last.
+    // Readers must get the new record after all earlier records of this machine or consumer. So it is written
+    // to the partition that holds the newest of those records.
     let own = Pattern::new(&own).map_err(|error| Problem::nonsense(error.to_string()))?;
     store.write_after(&own, &topic, key.as_bytes(), word.to_string().as_bytes()).await?;
     Ok(Json(json!({ "done": format!("forgotten: {name}") })).into_response())

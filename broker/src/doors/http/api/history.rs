@@ -1,8 +1,9 @@
-//! `GET /api/history?match=PATTERN&from=MS&to=MS&points=N&fields=value,…&behind=MS`: returns the values of the matching
-//! topics over a time range, reduced to `points` steps.
+//! `GET /api/history?match=PATTERN&from=MS&to=MS&points=N&fields=value,…&behind=MS`: returns the values of
+//! the matching topics over a time range, reduced to `points` steps.
 //!
-//! The times of the values may come from another clock than the broker's. `behind` is the number of milliseconds by
-//! which that clock is behind the broker's. The store's module `history` decides which records are read.
+//! The timestamps of the values may come from a clock other than the broker's. `behind` is the number of
+//! milliseconds by which that clock lags the broker's clock. The store's module `history` decides which
+//! records are read.
 
 use aklight_store::history;
 use axum::extract::State;
@@ -21,8 +22,8 @@ const SPAN_MS: u64 = 5 * 60_000;
 const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 
-/// The maximum number of time series in a reply (one for each topic and field), and the maximum number of fields in a
-/// request.
+/// The maximum number of time series in a reply. A reply has one series for each combination of topic and
+/// field. The same limit applies to the number of fields in a request.
 const LINES_MAX: usize = 2000;
 const FIELDS_MAX: usize = 16;
 

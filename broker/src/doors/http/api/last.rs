@@ -1,10 +1,10 @@
-//! `GET /api/last?match=PATTERN&except=PATTERN&from=MS&limit=N&where=FIELD=TEXT`: returns the newest record of each
-//! topic, sorted by the names of the topics.
+//! `GET /api/last?match=PATTERN&except=PATTERN&from=MS&limit=N&where=FIELD=TEXT`: returns the newest record
+//! of each topic, sorted by the names of the topics.
 //!
-//! With `from`, only topics that have a record since that time are returned. With `where`, only records whose payload
-//! has this text in this field are returned. For example, `state=firing` finds all alerts that are firing, however old
-//! they are. If there are more records than `limit`, or than fit into a reply, the most recent ones are returned, and
-//! `left_out` is the number of the others.
+//! With `from`, only topics that have a record since that time are returned. With `where`, a record is
+//! returned only if the field FIELD of its payload holds TEXT. For example, `state=firing` finds all alerts
+//! that are firing, however old they are. If the records exceed `limit` or the maximum size of a reply, only
+//! the most recent ones are returned. `left_out` is then the number of omitted records.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -69,8 +69,8 @@ pub(super) async fn answer(
         let mut all = store.newest(&patterns);
         let is_left = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         all.retain(|newest| newest.time_us >= from_us && is_left(&newest.topic));
-        // If not all records fit into the reply, it contains the most recent ones, so that topics that are no longer
-        // used do not displace current ones.
+        // The most recent records come first. If the reply cannot hold all records, it therefore omits unused
+        // topics and keeps active ones.
         all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
         let limit = limit.unwrap_or(usize::MAX);
         let (mut by_name, mut bytes) = (BTreeMap::new(), 0);

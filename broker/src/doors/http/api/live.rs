@@ -42,8 +42,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// that the broker has become unreachable.
 const ALIVE_EVERY: Duration = Duration::from_secs(5);
 
-/// The maximum number of records by which a stream may lag behind the end of the log. Fifty containers reach this
-/// number in two minutes. A web page that is further behind catches up faster by requesting the current state.
+/// The maximum number of records by which a stream may lag behind the end of the log. Fifty containers
+/// produce this many records in two minutes. A web page that is further behind catches up faster by
+/// requesting the current state.
 const BEHIND_MAX: u64 = 50_000;
 
 #[derive(Debug, Deserialize)]

@@ -1,4 +1,4 @@
-//! The records over HTTP, as JSON. The web page uses this interface, and scripts can use it too.
+//! Serves the records over HTTP, as JSON. The web page uses this interface, and scripts can use it too.
 //!
 //! - `GET /api/last`: the newest record of each topic (`last`)
 //! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
@@ -8,9 +8,10 @@
 //! - `POST /api/forget`: hide a machine that was permanently removed (`forget`)
 //! - `POST /metrics/TOPIC`: store a value of a custom metric (`own`)
 //!
-//! `match` takes one or more patterns, separated by `|`, which no pattern can contain. Records are read on separate
-//! threads, and only a few requests read at once. A request may take a tenth of a second of processor time, and the
-//! broker's own work has priority.
+//! `match` takes one or more patterns, separated by `|`. A pattern cannot contain this character.
+//!
+//! A request may take a tenth of a second of processor time, but the broker's own work has priority. So
+//! records are read on separate threads, and only a few requests read at once.
 
 mod actions;
 mod forget;

@@ -1,17 +1,18 @@
-//! `GET /api/records?match=PATTERN&from=MS&to=MS&limit=N&before=PLACE`: returns the records of a time range, the newest
-//! first.
+//! `GET /api/records?match=PATTERN&from=MS&to=MS&limit=N&before=PLACE`: returns the records of a time range,
+//! the newest first.
 //!
-//! If there may be older records, `"next"` is the position of the last record in the reply. To get the older records,
-//! send this position as `before`.
+//! If there may be older records, `"next"` is the position of the last record in the reply. To get the older
+//! records, send this position as `before`.
 //!
-//! The log can only be read forwards, but the newest records are at its end. So the log is read in pieces, from the end
-//! backwards. Each piece is four times as long as the one before. The search stops when there are enough records, or
-//! the whole time range was read.
+//! The log can only be read forwards, but the newest records are at its end. So the log is read in pieces,
+//! from the end backwards. Each piece is four times as long as the one before. The search stops when there
+//! are enough records, or the whole time range was read.
 //!
-//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece, the newest
-//! records of the piece are missing, and the reply contains `"whole": false`. The reply then contains only the records
-//! of the newer pieces, and the next request reads the incomplete piece again. But if the newer pieces contained no
-//! records, the reply contains those that were read from the incomplete piece.
+//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece,
+//! the newest records of that piece are missing, and the reply contains `"whole": false`. Normally the
+//! incomplete piece is then left out of the reply, and the next request reads it again. The exception is
+//! when no records were found in the newer pieces. In that case the reply contains the records that were
+//! read from the incomplete piece.
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
@@ -50,8 +51,8 @@ pub(super) struct RecordsQuery {
     before: Option<RecordPosition>,
 }
 
-/// The position of a record among all records: its time, then its partition and offset, because many records can have
-/// the same time.
+/// The sort key of a record. Records are ordered by time. Many records can have the same time, so ties are
+/// broken by partition and offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 struct RecordPosition {
@@ -97,7 +98,8 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     let limit = question.limit.unwrap_or(LIMIT_DEFAULT);
     let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX);
     let (mut end, mut length) = (to, PIECE_US);
-    // The records that were found, the newest first. Their positions order records of different partitions by time.
+    // The records that were found, the newest first. Each is paired with its position, which orders records
+    // from different partitions by time.
     let mut found: Vec<(RecordPosition, Vec<u8>)> = Vec::new();
     let mut whole = true;
     while end > from && found.len() < limit && whole {
@@ -137,7 +139,8 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     Ok(answer)
 }
 
-/// Drops the oldest records once there are more than `max`, so that `kept` records are left, sorted by time.
+/// If there are more than `max` records, sorts them by time and keeps only the newest `kept` records. If
+/// `max` equals `kept`, the records are always sorted.
 fn keep_newest(piece: &mut Vec<(RecordPosition, Vec<u8>)>, max: usize, kept: usize) {
     if piece.len() > max || max == kept {
         piece.sort_unstable_by_key(|(place, _)| *place);

@@ -1,18 +1,18 @@
-//! A record as JSON: `{"topic": "…", "time": 1700000000000, "payload": …}`, and `"headers"` if it has any. The headers
-//! are a list of pairs, because names may repeat.
+//! Writes a record as JSON: `{"topic": "…", "time": 1700000000000, "payload": …}`. A record with headers
+//! also has the field `"headers"`. It is a list of pairs, because header names may repeat.
 //!
-//! `time` is when a broker accepted the record, in Unix milliseconds. A payload that is JSON is parsed and written
-//! again as JSON, so that a client that can parse the reply can also parse the payload. Any other payload is written as
-//! a string. JSON that many parsers refuse is also written as a string: a number that no float can hold, half a
-//! surrogate pair, or deep nesting.
+//! `time` is when a broker accepted the record, in Unix milliseconds. A JSON payload is parsed and written
+//! again as JSON, so that it cannot make the reply unparsable for a client. Any other payload is written as
+//! a string. A JSON payload is also written as a string if many parsers would refuse it. This is the case if
+//! it has a number that no float can hold, half a surrogate pair, or deep nesting.
 
 use aklight_common::record::Record;
 use serde_json::{Value, json};
 
 use super::ANSWER_BYTES_MAX;
 
-/// The maximum nesting depth of a payload that is written as JSON. Payloads are usually flat. Many parsers refuse more
-/// than about a hundred levels, and a reply adds some of its own.
+/// The maximum nesting depth of a payload that is written as JSON. Many parsers refuse more than about a
+/// hundred levels, and the reply adds a few levels around the payload. Payloads are usually flat.
 const LEVELS_MAX: usize = 64;
 
 /// The records of a reply as JSON, separated by commas.
@@ -43,7 +43,7 @@ impl Listing {
         put(&mut self.bytes);
     }
 
-    /// Adds to the number of records that do not fit into the reply.
+    /// Increases the count of records that were omitted because they do not fit into the reply.
     pub(super) fn leave_out(&mut self, records: usize) {
         self.left_out += records;
     }

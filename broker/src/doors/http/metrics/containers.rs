@@ -1,12 +1,12 @@
-//! The newest values of containers, as Prometheus text.
+//! Writes the newest values of containers as Prometheus text.
 //!
-//! The metrics have OpenTelemetry's names (the semantic conventions for containers, as Prometheus writes them) or
-//! cAdvisor's, which many older dashboards use. A value for which neither has a name is called `aklight_container_…` in
-//! both cases.
+//! There are two naming schemes for the metrics. One is OpenTelemetry's (the semantic conventions for
+//! containers, as Prometheus writes them). The other is cAdvisor's, which many older dashboards use. A value
+//! that has no name in either scheme is always called `aklight_container_…`.
 //!
-//! Containers that were removed, or whose machine a user has hidden (`POST /api/forget`), are left out. A value is left
-//! out if its newest sample is older than a minute and also older than three measuring intervals of its source. A value
-//! that a sample does not contain is left out as well, and never guessed.
+//! A container is left out if it was removed, or if a user has hidden its machine (`POST /api/forget`). A
+//! value is left out if its newest sample is older than a minute and also older than three measuring
+//! intervals of its source. A value that is missing from a sample is left out as well, and never guessed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +24,8 @@ use crate::config::MetricNames;
 const STALE_US: u64 = 60 * 1_000_000;
 const INTERVALS_MISSED: u64 = 3;
 
-/// The age, in microseconds, beyond which samples are not read at all. The values of a source whose measuring interval
-/// exceeds this age are not shown.
+/// The age, in microseconds, beyond which samples are not read at all. So if a source measures at longer
+/// intervals than this, its values are not shown.
 const UNREAD_US: u64 = 3600 * 1_000_000;
 
 /// The known data of one container.
@@ -47,8 +47,8 @@ pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreEr
         let pattern = Pattern::new(pattern).into_iter().collect::<Vec<_>>();
         store.newest(&pattern)
     };
-    // A topic exists as long as the log contains records of it, so there are also topics of containers that were
-    // removed days ago. Their newest records are old and need not be read.
+    // A topic exists as long as the log holds any of its records. So the result includes topics of containers
+    // that were removed days ago. Their newest records are old and need not be read.
     let mut wanted = find("metrics/docker/+/+/+");
     wanted.retain(|sample| sample.time_us + UNREAD_US > now_us);
     let there: BTreeSet<_> = wanted.iter().filter_map(|sample| name_of(&sample.topic)).collect();
@@ -81,7 +81,8 @@ pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreEr
     Ok(all.into_text())
 }
 
-/// Returns whether the record is a sample whose source should have sent another one by now.
+/// Returns whether the record is an outdated sample, which means that the next sample from its source is
+/// overdue.
 fn is_stale(record: &Record<'_>, payload: &Value, now_us: u64) -> bool {
     let interval_us = payload["interval_ms"].as_u64().unwrap_or(0).saturating_mul(1000);
     let patience_us = STALE_US.max(interval_us.saturating_mul(INTERVALS_MISSED));
@@ -106,8 +107,8 @@ fn place(containers: &mut BTreeMap<Name, Container>, record: &Record<'_>, payloa
     }
 }
 
-/// Returns the name of a container with the topic's percent-encoding decoded. This encoding writes a byte as `%` and
-/// two hexadecimal digits.
+/// Decodes a container name that was taken from a topic. Topics use percent-encoding, which writes a byte as
+/// `%` and two hexadecimal digits.
 fn plain(name: &str) -> String {
     let mut bytes = Vec::with_capacity(name.len());
     let mut rest = name.as_bytes();

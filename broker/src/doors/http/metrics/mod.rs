@@ -1,11 +1,11 @@
-//! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every container that it
-//! has records of (`containers`).
+//! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every
+//! container in its log (`containers`).
 //!
-//! Every broker has copies of all records. So it is enough to scrape one broker, or to take the values of containers
-//! from only one.
+//! Every broker has copies of all records, so all brokers report the same container values. It is enough to
+//! scrape one broker, or to keep the container values of only one broker.
 //!
-//! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes the newer
-//! format, OpenMetrics, and `to_text` converts it to the older one.
+//! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
+//! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
 mod containers;
 mod exposition;
@@ -127,11 +127,11 @@ async fn answer(State(metrics): State<Metrics>, visitor: Result<Visitor, Problem
     }
 }
 
-/// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both formats. The
-/// lines that describe a metric differ:
+/// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both
+/// formats. The lines that describe a metric differ:
 ///
-/// * OpenMetrics describes a counter as `x`, and writes its value as `x_total`. The older format describes it as
-///   `x_total` too.
+/// * OpenMetrics names a counter `x` in its description and `x_total` in its value lines. The older format
+///   uses `x_total` in both.
 /// * The older format has no type `info`. Such a metric becomes a gauge with the name `x_info`.
 /// * The older format has no `# UNIT` and `# EOF` lines. They are left out.
 fn to_text(open: &str) -> String {
