@@ -115,7 +115,7 @@ impl Model {
         Offset(self.entries[..entry].iter().map(|batch| u64::from(batch.header.records)).sum())
     }
 
-    /// Returns the entries that are not purged, as another broker would have them.
+    /// Returns the entries that are not purged, as batches with their offsets filled in.
     fn batches(&self) -> Vec<Batch> {
         let batch = |at: usize| {
             let mut batch = self.entries[at].clone();

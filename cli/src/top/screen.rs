@@ -22,7 +22,7 @@ use ratatui::crossterm::terminal::{
 use ratatui::{DefaultTerminal, Frame, Terminal};
 use tokio::sync::Notify;
 
-/// The terminal. Dropping this value gives it back.
+/// A handle to the terminal. Dropping the handle restores the terminal to its original state.
 pub struct Screen {
     terminal: Option<DefaultTerminal>,
 }

@@ -21,8 +21,8 @@ use super::untold::Messages;
 use crate::alerts::{Announcement, Destination};
 
 impl Engine {
-    /// Drops the messages that another consumer of this name has made unnecessary, and updates the records about alerts
-    /// that still wait for the broker.
+    /// Discards the messages that another consumer with the same id has already handled. Also updates the alert records
+    /// that the broker has not acknowledged yet.
     pub(super) fn drop_outdated(&mut self, left: &Left, messages: &Messages) {
         let memory = &mut self.parts.memory;
         let consumer = memory.consumer.clone();

@@ -107,10 +107,10 @@ impl Foundation<'_> {
     }
 }
 
-/// Records in `broker.json` that the data folder contains the log of every partition, so that a log that is missing
-/// later counts as lost. If there are other brokers, the file must be on disk before the start continues, because
-/// they rely on these logs. A single broker does not wait for the write. If it crashes before the write, it repeats
-/// the write at its next start.
+/// Sets the flag in `broker.json` which says that the data folder has a log for every partition. Once the flag is set,
+/// a missing log counts as lost. In a cluster, this function waits until the file is on disk, because the other brokers
+/// rely on these logs. A single broker does not wait. If it crashes before the write, it sets the flag at its next
+/// start.
 pub(super) fn note_complete(data_dir: &Arc<DataDir>, has_others: bool) -> Result<(), NodeError> {
     if has_others {
         return Ok(data_dir.set_complete()?);

@@ -125,8 +125,7 @@ impl Actor {
                 Some(batch) => self.take_in(batch),
                 None => *is_closed = true,
             },
-            // The broker shuts down, so no new batches are accepted. Those in the mailbox were accepted, and get a
-            // reply.
+            // The broker is shutting down, so the mailbox is closed. Batches that are already in it still get a reply.
             () = self.stop.cancelled(), if !self.inbox.is_closed() => self.inbox.close(),
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
         }

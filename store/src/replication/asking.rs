@@ -28,7 +28,7 @@ use super::wire;
 /// another one may have been elected in the meantime.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// The pause before a request is repeated: a small part of the time of an election.
+/// The pause before a request is repeated. It is much shorter than the time needed to elect a leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Group {
