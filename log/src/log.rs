@@ -33,7 +33,7 @@ use crate::format::Batch;
 use crate::options::{Fsync, LogOptions, Retention};
 use crate::part::StoredPart;
 use crate::recovery::recover;
-use crate::report::{Damage, OpenReport};
+use crate::report::OpenReport;
 use crate::runner::{Driver, Runner, Wake, queue_of_owner, queue_of_thread};
 use crate::search::{Times, TopicCounts, TopicSearch};
 use crate::state::{Bounds, Health, Shared};
@@ -284,20 +284,6 @@ impl Log {
         }
         drop(closed);
         self.attend(queued);
-    }
-
-    /// Whether a read has found new damage since the log was opened. The damage will be reported when the
-    /// log is opened again.
-    #[must_use]
-    pub fn has_found_damage(&self) -> bool {
-        self.inner.shared.found_damage.load(Ordering::Relaxed)
-    }
-
-    /// Returns the last known damaged range. Damage in segments that were removed does not count.
-    #[must_use]
-    pub fn last_damage(&self) -> Option<Damage> {
-        let state = self.inner.shared.state.read();
-        state.segments.iter().rev().find_map(|segment| segment.damages.lock().last().cloned())
     }
 
     /// Returns where the log begins and ends.

@@ -9,10 +9,13 @@
 //! a person has to replace the disk. The open segment is not checked here, because it is read every time
 //! the log is opened.
 
+use std::sync::atomic::Ordering;
+
 use aklight_common::RaftIndex;
 
 use crate::compress::first_broken;
 use crate::log::Log;
+use crate::report::Damage;
 
 /// The result of checking one segment for damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +29,20 @@ pub struct Scrubbed {
 }
 
 impl Log {
+    /// Whether a read has found new damage since the log was opened. The damage will be reported when the
+    /// log is opened again.
+    #[must_use]
+    pub fn has_found_damage(&self) -> bool {
+        self.shared().found_damage.load(Ordering::Relaxed)
+    }
+
+    /// Returns the last known damaged range. Damage in segments that were removed does not count.
+    #[must_use]
+    pub fn last_damage(&self) -> Option<Damage> {
+        let state = self.shared().state.read();
+        state.segments.iter().rev().find_map(|segment| segment.damages.lock().last().cloned())
+    }
+
     /// Reads the first sealed segment that begins after the entry `behind`. Returns `None` if there is no such
     /// segment.
     #[must_use]

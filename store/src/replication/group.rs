@@ -23,11 +23,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::alone::Alone;
 use super::core::{Core, elect, start_raft};
+use super::error::GroupError;
 use super::log_store::LogStore;
+use super::machine::Machine;
 use super::peers::Peers;
 use super::questions::Questions;
 use super::role::{self, Role};
-use super::state_machine::{Machine, StateMachine, off_the_runtime};
+use super::state_machine::{StateMachine, off_the_runtime};
 use super::terms::Terms;
 use super::transport::{GroupId, Peer};
 use super::types::{Applied, Proposal, ProposeError, Types, log_id};
@@ -66,24 +68,6 @@ pub enum Begin {
     With(Vec<Peer>),
     /// Other brokers have copies, and will send the existing entries to this one.
     Join,
-}
-
-/// Why a Raft group does not start or stop on this broker.
-#[derive(Debug, thiserror::Error)]
-#[error("{id} {what}: {cause}{}", advice(cause))]
-pub struct GroupError {
-    id: GroupId,
-    what: &'static str,
-    cause: io::Error,
-}
-
-/// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release
-/// wrote the data folder, because the folder is not damaged and that error already says what to do.
-fn advice(cause: &io::Error) -> &'static str {
-    if cause.kind() == io::ErrorKind::Unsupported {
-        return "";
-    }
-    "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older folder does not have; if this is the only broker, restore its folder from a backup"
 }
 
 /// A proposal that is not answered yet.

@@ -23,9 +23,11 @@ mod alone;
 mod asking;
 mod codec;
 mod core;
+mod error;
 mod group;
 mod inbound;
 mod log_store;
+mod machine;
 mod members;
 mod network;
 mod peers;
@@ -37,16 +39,17 @@ mod transport;
 mod types;
 mod wire;
 
-pub use group::{Begin, Group, GroupConfig, GroupError, GroupStatus};
+pub use error::GroupError;
+pub use group::{Begin, Group, GroupConfig, GroupStatus};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};
+pub use machine::{Committed, Machine};
 #[cfg(test)]
 pub use members::Members;
 pub use members::View;
 pub use peers::Peers;
 pub use role::Role;
 pub(crate) use state_machine::off_the_runtime;
-pub use state_machine::{Committed, Machine};
 pub use transport::{
     Answers, Envelope, GroupId, Kind, Lane, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError,
     PeerHandler, PeerTransport, WIRE_VERSION,

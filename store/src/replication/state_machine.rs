@@ -19,9 +19,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use aklight_common::record::Body;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{BatchKind, Log};
+use aklight_log::Log;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -32,6 +31,7 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::watch;
 
 use super::codec;
+use super::machine::{Committed, Machine};
 use super::types::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
 };
@@ -42,53 +42,6 @@ use super::types::{
 /// its own and a sync of the log. Syncing the log blocks its writer thread, and so delays even the appends
 /// that do not wait for a sync.
 const CHECKPOINT_BYTES: usize = 32 << 20;
-
-/// A committed entry.
-#[derive(Debug)]
-pub struct Committed<'a> {
-    /// The position of the entry in the Raft log.
-    pub index: RaftIndex,
-    /// The term in which it was proposed.
-    pub term: Term,
-    /// The type of the body.
-    pub kind: BatchKind,
-    /// The offset of the entry's first record. For an entry without records, the offset of the next record.
-    pub base_offset: Offset,
-    /// The records, or the command.
-    pub body: &'a Body,
-}
-
-/// The state that a group replicates. It receives each committed entry, in order and once.
-pub trait Machine: Send + Sync + 'static {
-    /// Applies an entry. An error stops the Raft group, so return an error only if it is unsafe to continue.
-    ///
-    /// # Errors
-    /// When the entry is invalid, which means that the log is damaged.
-    fn apply(&self, entry: &Committed<'_>) -> io::Result<()>;
-
-    /// Reports that the records between the last applied record and this offset are damaged and lost.
-    fn lose(&self, upto: Offset);
-
-    /// Returns the state after the last applied entry.
-    ///
-    /// # Errors
-    /// When the state cannot be encoded.
-    fn checkpoint(&self) -> io::Result<Vec<u8>>;
-
-    /// Restores the state of a checkpoint that ends at `next_offset`. An empty checkpoint stands for the state before
-    /// the first entry.
-    ///
-    /// # Errors
-    /// When the bytes are not a checkpoint of this machine.
-    fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()>;
-
-    /// Returns the state as it was before the record at offset `start` was applied, in the format that
-    /// [`Machine::restore`] reads. Returns `None` if the machine knows only its current state.
-    fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
-        let _ = start;
-        None
-    }
-}
 
 /// The id of a log entry, and the offset of the next record after that entry.
 #[derive(Debug, Clone, Copy)]

@@ -25,9 +25,10 @@ use tokio::time::sleep;
 use super::codec;
 use super::group::{Begin, Group, GroupConfig};
 use super::log_store::LogStore;
+use super::machine::{Committed, Machine};
 use super::peers::Peers;
 use super::role::Role;
-use super::state_machine::{Committed, Machine, StateMachine};
+use super::state_machine::StateMachine;
 use super::transport::{Answers, Envelope, GroupId, Kind, NoPeers, Peer, PeerError, PeerTransport};
 use super::types::{Proposal, ProposeError, Types, Vote};
 

@@ -10,7 +10,7 @@
 //!
 //! - `tojson` writes a value as JSON.
 //! - `fit(2000)` keeps the whole lines that fit into this number of characters, and adds how many lines were left out;
-//! `fit(4096, "bytes")` counts bytes. Write it after the filters that make a text longer, and before `tojson`.
+//!   `fit(4096, "bytes")` counts bytes. Write it after the filters that make a text longer, and before `tojson`.
 //! - `slack` and `discord` escape what the service reads as markup.
 //!
 //! `title` and every `text` are sanitized, so that no service shows a part of them as a mention or a link

@@ -1,0 +1,56 @@
+//! The interface of the state that a Raft group replicates: a partition's records, or the metadata.
+//!
+//! The module `state_machine` passes the committed entries to a [`Machine`], and stores its checkpoints.
+
+use std::io;
+
+use aklight_common::record::Body;
+use aklight_common::{Offset, RaftIndex, Term};
+use aklight_log::BatchKind;
+
+/// A committed entry.
+#[derive(Debug)]
+pub struct Committed<'a> {
+    /// The position of the entry in the Raft log.
+    pub index: RaftIndex,
+    /// The term in which it was proposed.
+    pub term: Term,
+    /// The type of the body.
+    pub kind: BatchKind,
+    /// The offset of the entry's first record. For an entry without records, the offset of the next record.
+    pub base_offset: Offset,
+    /// The records, or the command.
+    pub body: &'a Body,
+}
+
+/// The state that a group replicates. It receives each committed entry, in order and once.
+pub trait Machine: Send + Sync + 'static {
+    /// Applies an entry. An error stops the Raft group, so return an error only if it is unsafe to continue.
+    ///
+    /// # Errors
+    /// When the entry is invalid, which means that the log is damaged.
+    fn apply(&self, entry: &Committed<'_>) -> io::Result<()>;
+
+    /// Reports that the records between the last applied record and this offset are damaged and lost.
+    fn lose(&self, upto: Offset);
+
+    /// Returns the state after the last applied entry.
+    ///
+    /// # Errors
+    /// When the state cannot be encoded.
+    fn checkpoint(&self) -> io::Result<Vec<u8>>;
+
+    /// Restores the state of a checkpoint that ends at `next_offset`. An empty checkpoint stands for the state before
+    /// the first entry.
+    ///
+    /// # Errors
+    /// When the bytes are not a checkpoint of this machine.
+    fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()>;
+
+    /// Returns the state as it was before the record at offset `start` was applied, in the format that
+    /// [`Machine::restore`] reads. Returns `None` if the machine knows only its current state.
+    fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
+        let _ = start;
+        None
+    }
+}
