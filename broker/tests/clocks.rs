@@ -93,9 +93,18 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     let mut nc = Nc::connect(broker.address);
     let position = nc.ask("REGISTER_CONSUMER|first|1");
     broker.produce("unread", 1);
-    for n in 1..CONSUMERS_MAX {
-        assert!(nc.ask(&format!("REGISTER_CONSUMER|c{n}|1")).starts_with("OK|"));
-    }
+    // Many clients register at once, so that they share the syncs.
+    let (address, ids) = (broker.address, Vec::from_iter(1..CONSUMERS_MAX));
+    std::thread::scope(|scope| {
+        for ids in ids.chunks(200) {
+            scope.spawn(move || {
+                let mut nc = Nc::connect(address);
+                for id in ids {
+                    assert!(nc.ask(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|"));
+                }
+            });
+        }
+    });
     broker.end();
 
     let broker = Running::start(folder.path(), 40 * DAY_MS);

@@ -267,7 +267,9 @@ pub(super) mod tests {
             1 => (0..200).prop_map(|n| format!("a/{n}")),
         ];
         let byte = || prop_oneof![4 => Just(b'x'), 1 => any::<u8>()];
-        let payload = prop_oneof![9 => vec(byte(), 0..80), 1 => vec(byte(), 5000..5001)];
+        // A long payload repeats a short one, because it takes long to generate each byte separately.
+        let long = vec(byte(), 100).prop_map(|bytes| bytes.repeat(50));
+        let payload = prop_oneof![9 => vec(byte(), 0..80), 1 => long];
         vec((topic, vec(byte(), 0..3), payload), 0..40)
     }
 
