@@ -301,6 +301,15 @@ fn next_of(state: &LogState, place: usize) -> Next {
     }
 }
 
+/// Returns the range that is missing between the start of the log and its first segment, if there is one.
+pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Damage> {
+    let (mut start, first) = (state.first_next(), next_of(state, 0));
+    if state.purged.is_none() {
+        start.offset = Offset(0);
+    }
+    (first.offset > start.offset || first.index > start.index).then(|| missing(dir, start, first))
+}
+
 /// Describes a range of the log whose segment files are missing.
 fn missing(dir: &Path, from: Next, resume: Next) -> Damage {
     Damage {

@@ -15,6 +15,7 @@ use aklight_common::RaftIndex;
 
 use crate::compress::first_broken;
 use crate::log::Log;
+use crate::read::missing_start;
 use crate::report::Damage;
 
 /// The result of checking one segment for damage.
@@ -36,11 +37,14 @@ impl Log {
         self.shared().found_damage.load(Ordering::Relaxed)
     }
 
-    /// Returns the last known damaged range. Damage in segments that were removed does not count.
+    /// Returns the last range of the log that is known to be damaged or missing.
     #[must_use]
     pub fn last_damage(&self) -> Option<Damage> {
-        let state = self.shared().state.read();
-        state.segments.iter().rev().find_map(|segment| segment.damages.lock().last().cloned())
+        let shared = self.shared();
+        let state = shared.state.read();
+        let mut segments = state.segments.iter().rev();
+        let within = segments.find_map(|segment| segment.damages.lock().last().cloned());
+        within.or_else(|| missing_start(&shared.dir, &state))
     }
 
     /// Reads the first sealed segment that begins after the entry `behind`. Returns `None` if there is no such

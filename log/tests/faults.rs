@@ -308,6 +308,16 @@ fn a_missing_segment_is_reported_and_gone_around() {
             assert!(read.len() < batches.len());
         }
         append(&log, vec![records(20, 1, 2, 20)]).expect("the log goes on");
+        let lost = &report.damaged[0];
+        let known = || log.last_damage().map(|damage| (damage.from, damage.resume));
+        assert_eq!(known(), Some((lost.from, lost.resume)), "without segment {gone}");
+        if gone > 0 {
+            // The damage outlasts the segment before it.
+            support::purge(&log, lost.from_index.0 - 1).expect("purged");
+            assert_eq!(known(), Some((lost.from, lost.resume)), "without segment {gone}");
+        }
+        support::purge(&log, 20).expect("purged");
+        assert_eq!(known(), None, "without segment {gone}");
     }
 }
 

@@ -104,7 +104,7 @@ impl Mender<'_> {
                 self.events.warn(
                     "mend",
                     format!(
-                        "{id} is damaged on this broker, which does not take part in it until another broker has sent the lost entries: {why}; if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
+                        "{id} is damaged on this broker, which does not take part in it until another broker has sent the lost entries: {why}; if this broker has the only copy, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
                         self.peers.me()
                     ),
                 );

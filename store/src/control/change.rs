@@ -358,8 +358,14 @@ fn check_only_copies(store: &Store) -> Result<(), StoreError> {
     let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
     for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {
         if let Some(damage) = group.log().last_damage() {
+            let advice = match id {
+                GroupId::Partition(_) => "wait until retention has deleted the damaged part",
+                GroupId::Metadata => {
+                    "stop the broker and move the folder metadata.log away (consumers then start again at the end of the log)"
+                }
+            };
             return Err(StoreError::Refused(format!(
-                "{id} cannot be copied to a new broker, because {} is damaged and there is no other copy: wait until retention has deleted this file, or restore the folder from a backup",
+                "{id} cannot be copied to a new broker, because {} is damaged and there is no other copy: restore a backup, or {advice}",
                 damage.segment.display()
             )));
         }
