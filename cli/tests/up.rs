@@ -83,7 +83,7 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
 #[test]
 fn started_again_the_consumer_goes_on_where_it_was() {
     let dir = tempfile::tempdir().expect("a folder");
-    let port = free_port();
+    let port = free_ports(3);
     let mut seen = Vec::new();
     for _ in 0..2 {
         let mut up = up(port, dir.path(), &ONE);
@@ -268,7 +268,7 @@ fn wrong_rules_are_told_before_anything_starts() {
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, "[[rule]]\nnam = \"x\"\n").expect("written");
     let rules = format!("--rules={}", rules.display());
-    let port = free_port().to_string();
+    let port = free_ports(3).to_string();
     let output = run(&["up", "--port", &port, "--dir", "/nonexistent", &rules]);
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr);

@@ -170,11 +170,17 @@ impl Connection {
     }
 
     fn serve(mut self, stream: TcpStream) {
-        for line in BufReader::new(stream).split(b'\n') {
-            let Ok(line) = line else { return };
+        let (mut reader, mut pushes) = (BufReader::new(stream), false);
+        while let Some(Ok(line)) = (&mut reader).split(b'\n').next() {
             let command = wire::Command::decode(&line).expect("the client speaks the protocol");
             if self.answer(&command).is_none() {
                 return;
+            }
+            // Like a real broker, this one pushes nothing until it has read all SUBSCRIBEs that arrived together.
+            // Otherwise it would skip the records of the later patterns.
+            let has_patterns = !self.patterns.lock().expect("a lock").is_empty();
+            if has_patterns && reader.buffer().is_empty() && !std::mem::replace(&mut pushes, true) {
+                self.push_records();
             }
         }
     }
@@ -200,9 +206,6 @@ impl Connection {
                 self.say(&Reply::Ok)?;
                 let mut patterns = self.patterns.lock().expect("a lock");
                 patterns.push(Pattern::new(pattern).expect("checked"));
-                if patterns.len() == 1 {
-                    self.push_records();
-                }
                 Some(())
             }
             wire::Command::Ack { offset, .. } => {
