@@ -9,7 +9,7 @@
 # ---- dependencies: a layer that does not change with AKLight's own code -------------------
 # The tag must match rust-toolchain.toml (.ci/run compares them). That file is not copied into the image,
 # because rustup would then download clippy and rustfmt.
-FROM rust:1.95-slim-bookworm AS dependencies
+FROM rust:1.95-slim-bookworm AS build
 # aws-lc-rs, which rustls uses, needs gcc and the headers of libc. The slim image has them today. They are
 # installed explicitly in case that changes.
 RUN apt-get update \
@@ -45,19 +45,9 @@ RUN for crate in common log store broker producer consumer stress cli oracle sim
       -p aklight -p aklight-stress
 
 # ---- AKLight's own code -------------------------------------------------------------------
-FROM dependencies AS build
-ARG CARGO_PROFILE_DIST_OPT_LEVEL=3
-ARG CARGO_PROFILE_DIST_LTO=thin
-COPY config config
-COPY common common
-COPY log log
-COPY store store
-COPY broker broker
-COPY producer producer
-COPY consumer consumer
-COPY stress stress
-COPY oracle oracle
-COPY cli cli
+# .dockerignore selects the files. They are copied in one step, because the classic builder may take half a minute
+# for each step after the dependencies.
+COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
 # than the build of the empty crates, so the files are touched.
 RUN find common log store broker producer consumer stress oracle cli -name '*.rs' -exec touch {} + \

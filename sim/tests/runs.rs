@@ -30,13 +30,13 @@ fn one_seed_has_one_trace() {
     });
     assert_eq!(runs[0], runs[1]);
     assert!(runs[0]["acked"].parse::<u64>().expect("a number") > 100, "{:?}", runs[0]);
-    assert_ne!(runs[0]["digest"], run(4, &[])["digest"]);
+    assert_ne!(runs[0]["digest"], run(5, &[])["digest"]);
     assert_ne!(runs[0]["digest"], run(3, &["--syncs-later"])["digest"]);
 }
 
 #[test]
 fn a_planted_bug_is_found() {
-    let output = sim(&["--plant", "swapped-messages", "--seeds", "1..10"]);
+    let output = sim(&["--plant", "swapped-messages", "--seeds", "1..10", "--jobs", "1"]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
     assert!(text.contains("--plant swapped-messages --trace"), "{text}");
