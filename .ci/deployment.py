@@ -5,6 +5,7 @@ import re
 import shutil
 import socket
 import subprocess
+import tempfile
 import time
 import urllib.error
 import urllib.request
@@ -123,11 +124,16 @@ class Deployment:
             self.env[f"{name.upper()}_HTTP_PORT"] = str(broker.http_port)
 
     def build(self):
-        """Builds the images without optimization, which is quicker."""
-        started = time.monotonic()
-        quick = [word for setting in QUICK_BUILD for word in ("--build-arg", setting)]
-        self.compose("--profile", "stress", "build", *quick, timeout=1400)
-        print(f"built in {time.monotonic() - started:.0f} s", flush=True)
+        """Builds the images without optimization, or from the programs in the folder that PREBUILT_PROGRAMS names."""
+        started, programs = time.monotonic(), os.environ.get("PREBUILT_PROGRAMS")
+        if programs:
+            with tempfile.TemporaryDirectory() as context:
+                prebuilt_context(Path(context), ROOT / programs)
+                self.compose("-f", f"{context}/docker-compose.yml", "--profile", "stress", "build", timeout=600)
+        else:
+            quick = [word for setting in QUICK_BUILD for word in ("--build-arg", setting)]
+            self.compose("--profile", "stress", "build", *quick, timeout=1400)
+        print(f"built from {programs or 'the sources'} in {time.monotonic() - started:.0f} s", flush=True)
 
     def up(self, **options):
         self.compose("up", "-d", "--no-build", **options)
@@ -183,6 +189,17 @@ class Deployment:
         """Returns the records that the consumer has processed, in order, from its log: [(partition, offset, topic)]."""
         lines = re.findall(r"(metrics/docker/\S+) .*\(p(\d+)@(\d+)\)", self.logs("consumer1"))
         return [(int(partition), int(offset), topic) for topic, partition, offset in lines]
+
+
+def prebuilt_context(context, programs):
+    """Fills a folder from which the images are built as usual, except that the first stage only copies the programs."""
+    for name in ("config", "docker"):
+        shutil.copytree(ROOT / name, context / name)
+    for file in (ROOT / "docker-compose.yml", programs / "aklight", programs / "stress"):
+        shutil.copy(file, context)
+    dockerfile = (ROOT / "Dockerfile").read_text()
+    later_stages = dockerfile[dockerfile.index(f"FROM {BASES[0]} AS runtime") :]
+    (context / "Dockerfile").write_text(f"FROM scratch AS build\nCOPY aklight stress /src/target/dist/\n{later_stages}")
 
 
 def free_port(wanted):
