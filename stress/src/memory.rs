@@ -69,9 +69,12 @@ fn fresh_block(mib: u64) -> Option<Vec<u8>> {
     let bytes = usize::try_from(mib * MIB).ok()?;
     let mut block = Vec::new();
     block.try_reserve_exact(bytes).ok()?;
+    // Whole pages are copied, because `resize` writes byte by byte in a build without optimization.
+    for _ in 0..bytes / PAGE_BYTES {
+        block.extend_from_slice(&[0; PAGE_BYTES]);
+    }
     // The kernel may map all zeroed pages to one shared page until they are written. So `touch` writes to
     // each page, which gives this process its own pages.
-    block.resize(bytes, 0);
     touch(&mut block, u8::MAX);
     Some(block)
 }
