@@ -154,16 +154,19 @@ impl Changes {
     /// # Errors
     /// When a machine cannot be switched on.
     pub fn tidy(&self, hosts: &mut Vec<Host>) -> std::io::Result<Option<String>> {
-        let views: Vec<_> = hosts.iter().filter_map(Host::cluster).collect();
         let retired = |of: &Host, hosts: &[Host]| {
             let is_retired = |host: &Host| host.look(|n| n.store().is_removed(BrokerId(of.id)));
             hosts.iter().any(|host| is_retired(host) == Some(true))
         };
         let removed: Vec<_> =
             hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
-        let is_over = |host: &Host| !host.is_up() && !is_needed(host.id, &views);
-        hosts.retain(|host| !removed.contains(&host.id) || !is_over(host));
         let is_removed = |host: &Host| removed.contains(&host.id);
+        let has_ended = |host: &Host| is_removed(host) && !host.is_up();
+        // The views are built only when they are needed. In every tick they took a fifth of the time of a seed.
+        if hosts.iter().any(has_ended) {
+            let views: Vec<_> = hosts.iter().filter_map(Host::cluster).collect();
+            hosts.retain(|host| !has_ended(host) || is_needed(host.id, &views));
+        }
         if self.is_pending() {
             return Ok(Some("answers to changes that were asked for".to_owned()));
         }
