@@ -43,6 +43,8 @@ use crate::watching::{NAMES_MAX, Watching, muted};
 use backlog::Backlog;
 use context::Context;
 use keeping::{Complaint, Unwritten};
+use rules::Subscriptions;
+use telling::{Judging, Turn};
 
 /// The value of the field `state` that marks a consumer as removed from monitoring by a user. It appears
 /// in records under `consumers/{id}`.
@@ -103,8 +105,7 @@ pub struct Engine {
     parts: Parts,
     /// The rules of the rules file and the built-in rules.
     of_file: Vec<Rule>,
-    /// Whether people added or removed a rule since `has_other_rules` was last called.
-    other_rules: bool,
+    subscriptions: Subscriptions,
     context: Context,
     names: Names,
     /// The machines that users have removed from monitoring and that have sent no samples since.
@@ -127,14 +128,12 @@ pub struct Engine {
     /// The sequence number of the last alert record that was handed to the background task. That task stores
     /// the records at the broker.
     announced: u64,
-    /// Whether notifications are held back, because another consumer with the same id may be active.
-    waits: bool,
+    turn: Turn,
     /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
     /// Samples that were missing before that time cause no alert.
     watching_since_ms: Option<u64>,
     unwritten: Unwritten,
-    /// Whether no samples are judged at present, because too many records about alerts wait for the broker.
-    full: bool,
+    judging: Judging,
     /// The problems that were logged and are not logged again.
     complaints: HashSet<Complaint>,
     repeats: u64,
@@ -160,13 +159,13 @@ impl Engine {
         parts.memory.spread_mails(&recipients);
         let restored = parts.memory.notices.iter().filter(|notice| !notice.unsent);
         let restored: HashSet<_> = restored.map(|notice| notice.id).collect();
-        let full = parts.memory.announcements.len() >= ANNOUNCEMENTS_MAX;
+        let is_full = parts.memory.announcements.len() >= ANNOUNCEMENTS_MAX;
         let names = Names::known(std::mem::take(&mut parts.memory.names));
         let announced = parts.memory.announcements.front().map_or(0, |first| first.sequence - 1);
         let mut engine = Self {
             parts,
             of_file,
-            other_rules: false,
+            subscriptions: Subscriptions::Current,
             context: Context::default(),
             names,
             forgotten: HashSet::new(),
@@ -178,10 +177,10 @@ impl Engine {
             handed: HashSet::new(),
             doubtful: HashSet::new(),
             announced,
-            waits: true,
+            turn: Turn::Waiting,
             watching_since_ms: None,
             unwritten: Unwritten::Nothing,
-            full,
+            judging: if is_full { Judging::Paused } else { Judging::Running },
             complaints: HashSet::new(),
             repeats: 0,
         };
@@ -338,7 +337,9 @@ impl Engine {
         while waiting.front().is_some_and(|first| first.sequence <= sequence) {
             waiting.pop_front();
         }
-        self.full &= waiting.len() > ANNOUNCEMENTS_MAX / 2;
+        if waiting.len() <= ANNOUNCEMENTS_MAX / 2 {
+            self.judging = Judging::Running;
+        }
         // The write is not urgent. If a record is sent again after a crash, the broker stores it only once.
         self.unwritten.soon();
     }
@@ -348,7 +349,7 @@ impl Engine {
     /// loses no samples, because the broker keeps them.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.full
+        self.judging == Judging::Paused
     }
 
     /// Returns whether any due message has not been handed to its sending task yet.
@@ -362,7 +363,7 @@ impl Engine {
     #[must_use]
     pub fn is_busy(&self) -> bool {
         let has_work = !self.handed.is_empty() || !self.parts.memory.announcements.is_empty();
-        has_work && !self.waits
+        has_work && self.turn == Turn::Active
     }
 
     /// Logs totals, such as the number of invalid payloads, when the consumer stops.

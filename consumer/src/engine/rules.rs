@@ -9,6 +9,14 @@ use crate::alerts::Action;
 use crate::rules::added::{ADDED_MAX, Added};
 use crate::rules::{Rule, Rules};
 
+/// Whether the consumer's subscriptions were made for the rules in force.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Subscriptions {
+    Current,
+    /// A user has added or removed a rule since the consumer subscribed.
+    Outdated,
+}
+
 impl Engine {
     /// The rules that are in force.
     #[must_use]
@@ -26,7 +34,8 @@ impl Engine {
     /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
     /// the consumer has not subscribed yet.
     pub fn has_other_rules(&mut self) -> bool {
-        std::mem::take(&mut self.other_rules)
+        std::mem::replace(&mut self.subscriptions, Subscriptions::Current)
+            == Subscriptions::Outdated
     }
 
     /// Adds or removes a rule.
@@ -54,7 +63,7 @@ impl Engine {
             }
             _ => return,
         }
-        self.other_rules = true;
+        self.subscriptions = Subscriptions::Outdated;
         self.use_rules();
     }
 

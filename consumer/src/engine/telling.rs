@@ -27,6 +27,22 @@ use crate::rules::{Audience, Channel, Condition, Kind, NAMESAKES, Rule, Verdict}
 /// The explanation and advice that are added to an alert when several producers use the same name.
 const SHARED: &str = "another producer sends under the same name, so their numbers mix: start one of them with another --id";
 
+/// Whether it is this consumer's turn to notify people.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// Notifications are held back, because another consumer with the same id may be active.
+    Waiting,
+    Active,
+}
+
+/// Whether the consumer checks samples against its rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Judging {
+    Running,
+    /// Too many alert records wait for a broker. The pause ends when half of them are stored.
+    Paused,
+}
+
 impl Engine {
     /// Handles a change of an alert. The resulting messages (for people) and records (for the broker) are added to the
     /// state, and are sent later.
@@ -226,7 +242,8 @@ impl Engine {
         let topic = topic.to_string();
         memory.announcements.push_back(Announcement { sequence, topic, payload });
         let waiting = memory.announcements.len();
-        if waiting >= ANNOUNCEMENTS_MAX && !std::mem::replace(&mut self.full, true) {
+        if waiting >= ANNOUNCEMENTS_MAX && self.judging == Judging::Running {
+            self.judging = Judging::Paused;
             warn!(
                 waiting,
                 "no more samples are judged until a broker has stored half of the waiting alert records: does a broker accept records?"
@@ -237,9 +254,10 @@ impl Engine {
     /// Starts to send messages, because no other consumer of this name is active. Messages that the last run may not
     /// have finished are sent first. Further calls do nothing.
     pub fn begin(&mut self, now_ms: u64) {
-        if !std::mem::replace(&mut self.waits, false) {
+        if self.turn == Turn::Active {
             return;
         }
+        self.turn = Turn::Active;
         let notices = self.parts.memory.notices.len();
         if notices > 0 {
             info!(notices, "sending the messages that the last run did not send");
@@ -251,7 +269,7 @@ impl Engine {
     /// Clears the flag `unsent` of the messages that are about to be sent. The flags are written to the state file
     /// before these messages are sent, so that the next run knows which messages were certainly not sent.
     pub(super) fn release(&mut self, now_ms: u64) {
-        if self.waits || !self.backlog.is_over() {
+        if self.turn == Turn::Waiting || !self.backlog.is_over() {
             return;
         }
         for notice in &mut self.parts.memory.notices {
@@ -274,7 +292,7 @@ impl Engine {
     /// Passes the due messages (see `release`) and the alert records to their sending tasks. Each message or
     /// record is passed only once. Messages for the console are printed directly.
     pub(super) fn tell(&mut self, now_ms: u64) {
-        if self.waits {
+        if self.turn == Turn::Waiting {
             return;
         }
         let is_due = |notice: &&Notice| {
