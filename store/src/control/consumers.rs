@@ -48,6 +48,7 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
 pub async fn expire_consumers(store: Arc<Store>) {
     let (sessions, mut overdue) = (&store.sessions, Overdue::default());
     let expiry = sessions.expiry();
+    let mut last_obstacle = None;
     let checking = async {
         loop {
             sleep(expiry.check_every()).await;
@@ -59,11 +60,16 @@ pub async fn expire_consumers(store: Arc<Store>) {
                 continue;
             }
             let expired = overdue.expired(consumers, expiry.check_every(), expiry.grace());
-            if matches!(sessions.group().role(), Role::Leads(_))
-                && let Err(error) = forget_expired(&store, expired).await
-            {
-                tracing::debug!(%error, "the positions of expired consumers cannot be deleted yet");
+            if !matches!(sessions.group().role(), Role::Leads(_)) {
+                continue;
             }
+            let obstacle = forget_expired(&store, expired).await.err().map(|why| why.to_string());
+            // An obstacle such as a broker of an older release may last for weeks, so it is reported only once.
+            if let Some(why) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
+                let text = format!("the positions of expired consumers are not deleted yet: {why}");
+                store.events.warn("expiry", text);
+            }
+            last_obstacle = obstacle;
         }
     };
     store.stopping.run_until_cancelled(checking).await;
