@@ -13,11 +13,36 @@ pub struct GroupError {
     pub(super) cause: io::Error,
 }
 
+/// The words by which the error of [`too_new`] is recognized. Its kind cannot be used, because openraft passes on
+/// only the text of an error.
+const TOO_NEW: &str = "a newer release has written the cluster's metadata";
+
+/// Returns the error for metadata that this release cannot read. `what` says which part cannot be read.
+pub fn too_new(what: &str) -> io::Error {
+    let text = format!("{TOO_NEW} ({what}): start this broker with that release or a later one");
+    io::Error::new(io::ErrorKind::Unsupported, text)
+}
+
 /// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release
 /// wrote the data folder, because the folder is not damaged and that error already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
-    if cause.kind() == io::ErrorKind::Unsupported {
+    if cause.to_string().contains(TOO_NEW) {
         return "";
     }
     "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older folder does not have; if this is the only broker, restore its folder from a backup"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_of_a_newer_release_is_not_to_be_replaced() {
+        let text = |cause| GroupError { id: GroupId::Metadata, what: "fails", cause }.to_string();
+        let through_openraft = io::Error::other(format!("when applying: {}", too_new("level 9")));
+        for cause in [too_new("level 9"), through_openraft] {
+            assert!(text(cause).ends_with("start this broker with that release or a later one"));
+        }
+        assert!(text(io::Error::other("a wrong checksum")).contains("aklight cluster replace"));
+    }
 }

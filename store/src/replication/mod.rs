@@ -39,7 +39,7 @@ mod transport;
 mod types;
 mod wire;
 
-pub use error::GroupError;
+pub use error::{GroupError, too_new};
 pub use group::{Begin, Group, GroupConfig, GroupStatus};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};

@@ -14,7 +14,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::replication::{Committed, GroupId, Machine};
+use crate::replication::{Committed, GroupId, Machine, too_new};
 
 /// The highest format level that this release reads. A cluster writes a level above 0 only after the command
 /// [`MetaCommand::Raise`] has allowed it. This command is sent only if every member can read that level.
@@ -405,13 +405,6 @@ fn check_level(level: u32) -> io::Result<()> {
         return Ok(());
     }
     Err(too_new(&format!("its format has level {level}, and this release reads {FORMAT_LEVEL}")))
-}
-
-fn too_new(what: &str) -> io::Error {
-    let text = format!(
-        "a newer release has written the cluster's metadata ({what}): start this broker with that release or a later one"
-    );
-    io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
 #[cfg(test)]
