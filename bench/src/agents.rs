@@ -31,7 +31,7 @@ use crate::server::{Fleet, spawn};
 use crate::usage::{disk_bytes, tree};
 use crate::wire::Wire;
 
-/// How often each agent measures the machine.
+/// How often each monitoring agent, such as collectd, measures the machine.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// The plugins that collectd loads. `csv` writes the values, and the others measure them. AKLight's
@@ -39,7 +39,7 @@ const EVERY: Duration = Duration::from_secs(1);
 /// `processes`.
 const PLUGINS: [&str; 8] = ["cpu", "memory", "load", "disk", "interface", "df", "processes", "csv"];
 
-/// An agent that measures the machine.
+/// A monitoring program that measures the machine: AKLight's producer, or a program that it is compared with.
 #[derive(Debug, Clone)]
 pub enum Agent {
     /// `aklight producer`, which sends to a broker.
@@ -50,13 +50,13 @@ pub enum Agent {
     NodeExporter,
 }
 
-/// Returns all agents, AKLight's first.
+/// Returns the monitoring programs (agents) that the bench compares. AKLight's producer comes first.
 pub fn all(aklight: &Path) -> [Agent; 3] {
     [Agent::Producer(Aklight::new(aklight)), Agent::Collectd, Agent::NodeExporter]
 }
 
 impl Agent {
-    /// Returns the agent's name in reports.
+    /// Returns the name under which this monitoring agent appears in reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Producer(_) => "aklight producer",
@@ -74,7 +74,7 @@ impl Agent {
         }
     }
 
-    /// Starts the agent and the broker or client that it needs.
+    /// Starts the monitoring agent, and the broker or client that receives its values.
     ///
     /// # Errors
     /// When one of its programs does not start.
@@ -142,7 +142,7 @@ impl Running<'_> {
         tree(self.child.id())
     }
 
-    /// Checks that the agent runs and has produced output, because an agent that fails would seem to cost nothing.
+    /// Checks that the monitoring agent runs and has produced output. A failed agent would seem to use no resources.
     ///
     /// # Errors
     /// When the agent has ended or has produced no output.

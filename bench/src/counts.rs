@@ -24,17 +24,18 @@ use crate::work::float;
 /// The maximum number of instructions that a record may cost the broker and the client together.
 pub const INSTRUCTIONS_MAX: f64 = 1_500.0;
 
-/// The maximum number of allocations that a record may cost the broker and the client together.
+/// The limit on the mean number of memory allocations per record, for the broker and the client together.
 pub const ALLOCATIONS_MAX: f64 = 0.01;
 
-/// A piece of work whose cost is counted.
+/// A workload whose instructions and allocations are counted under valgrind.
 struct Work {
     /// The short name of this work. It is used in the names of valgrind's output files.
     key: &'static str,
     title: &'static str,
     /// The flags of the `load` command that select this work.
     flags: &'static [&'static str],
-    /// Whether the cost of reading is counted. If so, the records are sent only once, and are read repeatedly.
+    /// Whether this workload measures the cost of reading records instead of the cost of sending them. If so, the
+    /// records are sent only once, and are read repeatedly.
     is_reading: bool,
 }
 
@@ -55,19 +56,19 @@ const WORKS: [Work; 4] = [
     Work { key: "read", title: "read back", flags: &["--cumulative"], is_reading: true },
 ];
 
-/// What one record costs the broker, or what it costs the client.
+/// The cost of one record, either in the broker or in the client.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Spent {
-    /// Instructions.
+    /// The number of CPU instructions.
     pub instructions: f64,
-    /// Allocations.
+    /// The number of memory allocations.
     pub allocations: f64,
 }
 
-/// What one record costs the broker and the client in one piece of work.
+/// What one record costs the broker and the client in one workload, such as sending or reading back.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cost {
-    /// The title of the work.
+    /// The title of the measured workload.
     pub title: &'static str,
     /// The cost on the broker's side.
     pub server: Spent,
@@ -92,8 +93,8 @@ enum Side {
     Client,
 }
 
-/// Counts the cost of each piece of work with `records` records, and passes each cost to `tell` as soon as it is known.
-/// The output of valgrind stays in `dir`.
+/// Runs each workload with `records` records under valgrind, and passes its cost to `tell` as soon as it is known. The
+/// output of valgrind stays in `dir`.
 ///
 /// # Errors
 /// When the broker or the client fails, or valgrind is not on this machine.
@@ -127,7 +128,8 @@ impl Stage<'_> {
         let spent = |tool| -> anyhow::Result<f64> {
             let once = self.total(work, side, tool, 1)?;
             let twice = self.total(work, side, tool, 2)?;
-            // If a record costs nothing, `once` may by chance be higher than `twice`, so the subtraction saturates.
+            // `once` and `twice` are the counts for doing the work once and twice. If the work costs nothing per
+            // record, noise can make `once` the higher one, so the subtraction saturates.
             Ok(float(twice.saturating_sub(once)) / float(self.records))
         };
         let (instructions, allocations) = (spent(Tool::Instructions)?, spent(Tool::Allocations)?);

@@ -17,7 +17,7 @@ use crate::wire::{WRITE_BYTES, Wire, wait};
 /// The result of sending records.
 #[derive(Debug, Clone)]
 pub struct Sent {
-    /// The number of records, all acknowledged.
+    /// The number of records that were sent. All of them were acknowledged.
     pub records: u64,
     /// The time from the first write to the last acknowledgement.
     pub seconds: f64,
@@ -154,7 +154,7 @@ impl Sender {
         self.due = self.sent + records;
     }
 
-    /// Sends the records that were requested with `owe`, and reads answers. Never waits, and keeps at most
+    /// Sends as many records as were requested with the method `owe`, and reads answers. Never waits, and keeps at most
     /// `window` records unacknowledged. Returns whether anything was sent or received.
     ///
     /// # Errors
@@ -188,7 +188,7 @@ impl Sender {
 /// `seconds_max` passes first.
 ///
 /// # Errors
-/// When a peer refuses, closes or falls silent.
+/// When a server refuses a record, closes the connection or stops answering.
 pub fn pipelined(
     senders: &mut [Sender],
     records: u64,
@@ -237,7 +237,7 @@ pub fn histogram() -> anyhow::Result<Histogram<u64>> {
 /// histogram of the latencies.
 ///
 /// # Errors
-/// When the peer refuses, closes or falls silent.
+/// When the server refuses a record, closes the connection or stops answering.
 pub fn one_in_flight(sender: &mut Sender, seconds: f64) -> anyhow::Result<(Sent, Histogram<u64>)> {
     let mut took = histogram()?;
     let (begin_ns, cpu_before) = (now_ns(), own_cpu_seconds());

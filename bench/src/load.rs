@@ -10,7 +10,7 @@
 
 use anyhow::ensure;
 
-/// The number of digits for the record's number, at the beginning of its payload.
+/// Each payload begins with the record's number, written with this many hexadecimal digits.
 pub const NUMBER_BYTES: usize = 16;
 
 /// The kinds of metrics of a container: the last level of a topic.
@@ -21,7 +21,7 @@ const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 /// would measure its own memory accesses.
 const TEXT_BYTES: usize = 256 << 10;
 
-/// The maximum number of different payload tails. A tail is the text that follows the record's number.
+/// The maximum number of different payload tails. A payload consists of the record's serial number and a tail of text.
 const TAILS_MAX: usize = 1_024;
 
 /// The topics and the payloads of a run.
@@ -38,7 +38,7 @@ impl Load {
     /// Creates a load of `topics` topics and payloads of `payload_bytes` bytes.
     ///
     /// # Errors
-    /// When there is no topic, or a payload is too short for its number.
+    /// When there is no topic, or `payload_bytes` is too small to hold the record's serial number.
     pub fn new(topics: usize, payload_bytes: usize) -> anyhow::Result<Self> {
         ensure!(topics > 0, "use at least one topic");
         ensure!(
@@ -70,7 +70,7 @@ impl Load {
         &self.names[begin..self.ends[number]]
     }
 
-    /// Returns the number of the topic that record `n` belongs to.
+    /// Returns the index of the topic that record `n` belongs to.
     #[inline]
     pub fn topic_of(&self, n: u64) -> usize {
         usize::try_from(n % self.ends.len() as u64).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! `aklight-bench`: compares AKLight with its peers, or puts load on a running broker.
+//! `aklight-bench`: compares AKLight with similar systems, or puts load on a running broker.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -17,7 +17,7 @@ use crate::peers::{Found, Way};
 /// The maximum number of partitions of a server.
 const PARTITIONS_MAX: usize = 1 << 10;
 
-/// The offset and number of the last record that a subscriber received from each partition.
+/// For each partition, the last record that a subscriber received: its offset, and the serial number from its payload.
 #[derive(Debug, Default)]
 pub struct Order {
     last: Vec<Option<(u64, u64)>>,

@@ -23,18 +23,18 @@ mod resp;
 /// The part of the load that one connection sends: the records numbered `first`, `first + step`, `first + 2 step`, …
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Share {
-    /// The number of the first record that the connection sends.
+    /// The index of the first record that the connection sends.
     pub first: u64,
     /// The number of connections that share the load.
     pub step: u64,
 }
 
 impl Share {
-    /// All records, sent by one connection.
+    /// The whole load: one connection sends all records.
     pub const WHOLE: Self = Self { first: 0, step: 1 };
 }
 
-/// The result of parsing bytes from a peer.
+/// The result of parsing bytes received from the measured server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Taken {
     /// The number of bytes that are parsed. The remaining bytes are passed again when more have arrived.
@@ -54,13 +54,13 @@ pub trait Publisher {
     /// Appends this connection's next record to `out`.
     fn publish(&mut self, out: &mut Vec<u8>);
 
-    /// Parses answers, and appends to `out` the replies that they require.
+    /// Parses the bytes received from the server. If the server expects a reply, appends it to `out`.
     ///
     /// # Errors
-    /// When the peer refuses something, or sends a wrong acknowledgement.
+    /// When the server refuses something, or sends a wrong acknowledgement.
     fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> anyhow::Result<Taken>;
 
-    /// Whether the peer acknowledges records.
+    /// Whether the server acknowledges records.
     fn is_acknowledged(&self) -> bool {
         true
     }
@@ -90,7 +90,8 @@ pub struct StoredAt {
 pub struct Found<'a> {
     /// The payload.
     pub payload: &'a [u8],
-    /// The bytes before the payload, which [`Way::place`] parses if needed.
+    /// The bytes that the server sent before the record's payload. [`Way::place`] can parse the record's partition,
+    /// offset and topic from them.
     pub head: &'a [u8],
 }
 
@@ -116,7 +117,8 @@ pub trait Feed {
         false
     }
 
-    /// Parses records, passes each to `sink`, and appends the next requests. Returns the number of parsed bytes.
+    /// Parses the records in `bytes`, passes each to `sink`, and appends the requests for further records to `out`.
+    /// Returns the number of parsed bytes.
     ///
     /// # Errors
     /// When the peer refuses something.
@@ -144,7 +146,7 @@ pub enum Safety {
 pub enum Wanted {
     /// All stored records.
     All,
-    /// The records of one topic, given by the number of the topic.
+    /// The records of one topic, given by its index.
     Topic(usize),
     /// The records of all topics that end in `/cpu`. These are a quarter of all records.
     Quarter,

@@ -51,7 +51,7 @@ impl fmt::Display for Outcome {
 
 /// The systems that are measured.
 pub struct Systems<'a> {
-    /// The servers, each with the way in which it is used.
+    /// The server configurations, such as Redis with one stream for all topics.
     pub ways: Vec<&'a dyn Way>,
     /// The agents: programs that measure the machine they run on.
     pub agents: Vec<&'a Agent>,
@@ -123,7 +123,8 @@ fn entrants<'a>(
                 Entrant::new(way.name(), move || {
                     let done = work(&mut stage);
                     if done.is_err() {
-                        // After a failure, the next round starts new servers.
+                        // After a failure, the running servers (`fleet`) are dropped, so that the next round starts new
+                        // ones.
                         stage.fleet = None;
                     }
                     done

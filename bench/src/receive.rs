@@ -1,5 +1,5 @@
-//! The reading side of the load generator: a connection that counts the records it receives and identifies each by its
-//! number.
+//! The reading side of the load generator: a connection that counts the records it receives and identifies each by the
+//! serial number in its payload.
 
 use std::net::SocketAddr;
 
@@ -16,8 +16,8 @@ pub struct Receiver {
     feed: Box<dyn Feed>,
     /// The number of received records.
     pub records: u64,
-    /// The wrapping sum of the numbers of all received records. It serves as a checksum that shows whether
-    /// each record arrived exactly once, so the numbers themselves need not be stored.
+    /// The wrapping sum of the serial numbers with which the received payloads begin. The sum shows whether each record
+    /// arrived exactly once, so the numbers themselves need not be stored.
     pub sum: u64,
 }
 
@@ -43,8 +43,8 @@ impl Receiver {
         self.wire.poll_fd()
     }
 
-    /// Reads the available records, passes each with its number to `sink`, and sends the next requests and
-    /// acknowledgements. Returns whether anything was received.
+    /// Reads the available records, and passes each to `sink` with the serial number from its payload. Then sends the
+    /// next requests and acknowledgements. Returns whether anything was received.
     ///
     /// # Errors
     /// When the peer refuses something, or sends a record that the bench did not send.
@@ -84,7 +84,7 @@ impl Receiver {
     /// Reads until `records` records have been received in total.
     ///
     /// # Errors
-    /// When the peer refuses something or falls silent.
+    /// When the server refuses a request or stops sending.
     pub fn until(&mut self, records: u64) -> anyhow::Result<()> {
         while self.records < records {
             if !self.receive(&mut |_, _| {})? {

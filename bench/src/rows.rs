@@ -32,24 +32,24 @@ pub struct Row {
     pub systems: &'static [&'static str],
     /// The work that is done in each round.
     pub work: Work,
-    /// The goals of AKLight.
+    /// The target values that AKLight should reach in this row of the report.
     pub goals: &'static [Goal],
 }
 
-/// The function that does the work of a row once, and returns the measured figures.
+/// The function that runs one round of the measurement for a row of the report, and returns the measured figures.
 #[derive(Clone, Copy)]
 pub enum Work {
     /// Measures servers under a load.
     Servers(fn(&mut Stage<'_>) -> anyhow::Result<Vec<Measure>>),
-    /// Measures agents, which need no load.
+    /// Measures monitoring agents, such as collectd. They need no load.
     Agents(fn(&mut Post<'_>) -> anyhow::Result<Vec<Measure>>),
 }
 
-/// A goal for one of AKLight's figures.
+/// A target value for one of AKLight's measured results.
 pub struct Goal {
     /// The name of the AKLight configuration that the goal applies to.
     pub system: &'static str,
-    /// The name of the figure.
+    /// The name of the measured value that the goal applies to, such as `records`.
     pub measure: &'static str,
     /// The value to reach.
     pub target: Target,
@@ -60,9 +60,9 @@ pub struct Goal {
 pub enum Target {
     /// A multiple of the best result of any other system in the same row of the report.
     Best(f64),
-    /// A multiple of the figure of the named system.
+    /// A multiple of the result of the named system.
     Times(f64, &'static str),
-    /// A fixed figure.
+    /// An absolute value that does not depend on the results of other systems.
     Figure(f64),
 }
 
@@ -131,8 +131,8 @@ pub const ROWS: &[Row] = &[
         &[OWN, CUMULATIVE, STREAMS, JETSTREAM, QOS_1],
         ingest::alone,
         &[
-            // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy
-            // reaches 6.2 times the rate of Redis, so the goal is 9.3 times the rate of Redis.
+            // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
+            // times the rate of Redis (`STREAMS`), so the goal is 1.5 × 6.2 = 9.3 times the rate of Redis.
             goal(OWN, "records", Target::Times(9.3, STREAMS)),
             goal(CUMULATIVE, "records", Target::Times(15.0, STREAMS)),
         ],
@@ -162,8 +162,8 @@ pub const ROWS: &[Row] = &[
         Safety::Cached,
         &[OWN, STREAMS, JETSTREAM],
         readback::all,
-        // The goal is 1.5 times the rate of Iggy (another message broker) with 10,000 records in each poll.
-        // Iggy reaches 5.1 times the rate of Redis, so the goal is 7.6 times the rate of Redis.
+        // The goal is to be 1.5 times as fast as Iggy, another message broker. With 10,000 records in each poll, Iggy
+        // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`STREAMS`).
         &[goal(OWN, "records", Target::Times(7.6, STREAMS))],
     ),
     row(

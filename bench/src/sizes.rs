@@ -25,9 +25,9 @@ pub struct Sizes {
     pub live_seconds: u64,
     /// How long a subscriber pauses when the effects of a slow subscriber are measured.
     pub slow_seconds: f64,
-    /// How long an agent is measured in a round.
+    /// How long a monitoring agent (such as collectd) is measured in a round.
     pub agent_seconds: f64,
-    /// Whether to run the rows that take too long for the quick run.
+    /// Whether to include the measurements that take too long for the quick run.
     pub is_full: bool,
     /// The number of rounds, unless the command line sets it.
     pub rounds: u32,

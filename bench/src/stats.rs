@@ -14,7 +14,7 @@ pub struct Spread {
     pub max: f64,
 }
 
-/// Returns the spread of some figures, or `None` for an empty list.
+/// Returns the median, minimum and maximum of `figures`, or `None` for an empty list.
 pub fn spread(figures: &[f64]) -> Option<Spread> {
     let mut sorted = figures.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -28,7 +28,8 @@ pub fn spread(figures: &[f64]) -> Option<Spread> {
     Some(Spread { median, min, max })
 }
 
-/// Returns the ratio of `own` to `other` for each round that has both.
+/// Divides each figure in `own` by the figure of the same benchmark round in `other`. Both lists hold pairs of round
+/// and figure. A round is skipped if `other` has no positive figure for it.
 pub fn ratios(own: &[(u32, f64)], other: &[(u32, f64)]) -> Vec<f64> {
     own.iter()
         .filter_map(|(round, figure)| {
@@ -51,8 +52,8 @@ mod tests {
 
     #[test]
     fn a_ratio_is_of_one_round() {
-        // In this example the machine becomes half as fast with each round, but the ratio stays the
-        // same.
+        // Each pair is a round and its result. The machine's speed halves with each round, but the ratio of `own` to
+        // `other` stays the same.
         let own = [(0, 400.0), (1, 200.0), (2, 100.0)];
         let other = [(0, 200.0), (1, 100.0), (3, 1.0)];
         assert_eq!(ratios(&own, &other), [2.0, 2.0]);

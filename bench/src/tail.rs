@@ -42,8 +42,8 @@ pub struct Plan {
     pub rate: Option<u64>,
     /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub safety: Safety,
-    /// The retention limit of a partition, in bytes. If `None`, the limit is 1.5 times the amount that the
-    /// partition receives during the second subscriber's pause.
+    /// The retention limit of a partition, in bytes. If `None`, the limit is derived from the pause during which one
+    /// subscriber stops reading: it is 1.5 times the bytes that a partition receives in that pause.
     pub retention_bytes: Option<u64>,
     /// The number of topics, which are used in turn.
     pub topics: usize,
@@ -57,7 +57,7 @@ pub struct Plan {
 /// processors are faster in the first seconds than over minutes.
 const HIGHEST_SECONDS: f64 = 10.0;
 
-/// The maximum length of the second subscriber's pause, in seconds. In a short run, the pause is a fifth of the run.
+/// One of the two subscribers stops reading for a fifth of the run, but for at most this many seconds.
 const PAUSE_SECONDS_MAX: u64 = 60;
 
 /// The number of partitions of a new broker.
@@ -80,11 +80,12 @@ const UNSENT_BYTES_MAX: usize = 1 << 30;
 pub struct Tail {
     /// The settings.
     pub plan: Plan,
-    /// The highest rate, if it was measured.
+    /// The highest rate that the broker reached, in records per second. `None` if it was not measured, because the user
+    /// gave a rate.
     pub highest: Option<f64>,
     /// The rate at which records were sent.
     pub rate: u64,
-    /// The number of records, each acknowledged once.
+    /// The number of records sent. Each was acknowledged once.
     pub records: u64,
     /// The time from each record's scheduled send time to its acknowledgement, in nanoseconds.
     pub acks: Histogram<u64>,
@@ -93,9 +94,9 @@ pub struct Tail {
     pub deliveries: Histogram<u64>,
     /// The figures of each second.
     pub seconds: Vec<Second>,
-    /// How long the second subscriber read nothing.
+    /// The length of the deliberate pause in which the second subscriber read nothing.
     pub pause_seconds: u64,
-    /// The number of records that the second subscriber had missed by the end of its pause.
+    /// How many records the second subscriber was behind at the end of its pause in reading.
     pub behind: u64,
     /// How long the second subscriber needed after its pause to catch up with the first subscriber.
     pub caught_up_seconds: f64,
@@ -158,7 +159,7 @@ struct Course<'a> {
     rate: u64,
     records: u64,
     first_ns: u64,
-    // The beginning and end of the second subscriber's pause.
+    // When the second subscriber stops reading, and when it resumes.
     pause_ns: (u64, u64),
     sender: Sender,
     steady: Receiver,
@@ -299,7 +300,7 @@ impl<'a> Course<'a> {
         let came = pausing.receive(&mut |number, record| {
             wrong = wrong.take().or(orders[1].check(*way, load, number, record).err());
         })?;
-        // The second subscriber has caught up when it has as many records as the first one.
+        // The subscriber that paused has caught up when it has as many records as the one that never pauses.
         let is_level = self.pausing.records >= self.steady.records;
         if now >= self.pause_ns.1 && self.caught_up_ns.is_none() && is_level {
             self.caught_up_ns = Some(now - self.pause_ns.1);
@@ -307,8 +308,8 @@ impl<'a> Course<'a> {
         wrong.map_or(Ok(came), Err).context("the subscriber that had paused")
     }
 
-    // Waits until the next record is due, or until an acknowledgement or a delivery arrives. A subscriber that pauses
-    // is ignored.
+    // Waits until the next record is due, or until an acknowledgement or a delivery arrives. Deliveries to the
+    // subscriber that pauses on purpose are ignored during its pause.
     fn rest(&self, now: u64) -> anyhow::Result<()> {
         let sent = self.sender.sent();
         let next_ns = if sent < self.records { self.due_ns(sent) } else { now + SECOND_NS };
@@ -349,7 +350,7 @@ impl<'a> Course<'a> {
     }
 }
 
-/// Returns when a record is due.
+/// Returns the time at which record `number` must be sent, at `rate` records a second.
 fn due_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
     // Whole seconds are computed separately, because `number * SECOND_NS` would overflow in a long run.
     first_ns + number / rate * SECOND_NS + number % rate * SECOND_NS / rate

@@ -41,7 +41,7 @@ impl Tool {
                 counted.arg("--tool=callgrind");
                 counted.arg(format!("--callgrind-out-file={}", profile.display()));
             }
-            // memcheck's own checks are disabled, because they take most of its time.
+            // memcheck is used only to count allocations. Its checks are disabled, because they take most of its time.
             Self::Allocations => {
                 counted.args(["--tool=memcheck", "--undef-value-errors=no", "--leak-check=no"]);
             }
@@ -57,7 +57,7 @@ impl Tool {
         Ok(counted)
     }
 
-    /// Returns the total count of a process that has ended.
+    /// Returns the number of instructions or allocations that valgrind counted for a process that has ended.
     ///
     /// # Errors
     /// When the log contains no count.

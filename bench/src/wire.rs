@@ -21,14 +21,13 @@ const PAGE: usize = 4_096;
 /// The number of bytes that are collected for one write.
 pub const WRITE_BYTES: usize = 64 << 10;
 
-/// The maximum number of already sent bytes at the beginning of the output buffer. Beyond this limit, they
-/// are removed.
+/// The maximum number of already sent bytes that stay at the front of the output buffer. Above it, they are removed.
 const SENT_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of bytes of one read.
 const READ_BYTES: usize = 256 << 10;
 
-/// The maximum number of bytes of an incomplete answer: twice the size of a record of 64 KiB.
+/// The maximum number of bytes that are kept of a partly received answer. This is enough for two records of 64 KiB.
 const KEPT_BYTES: usize = 128 << 10;
 
 /// How long to wait for the answer of a server, in milliseconds. After that, the bench treats the server as

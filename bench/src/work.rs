@@ -1,4 +1,5 @@
-//! The work that the bench measures: for each row of the report, what the systems do and which figures are taken.
+//! The workloads of the bench. Each row of the report has one workload, which defines what the compared systems do and
+//! what is measured.
 
 pub mod agent;
 pub mod crowd;
@@ -30,7 +31,7 @@ use crate::usage::Cpu;
 pub enum Unit {
     /// A rate per second. More is better.
     PerSecond,
-    /// Microseconds. Less is better. This is also true of all the following units except `Records`.
+    /// Microseconds. Less is better for this unit and for all following ones except `Records`.
     Micros,
     /// Milliseconds.
     Millis,
@@ -40,7 +41,7 @@ pub enum Unit {
     Bytes,
     /// Percent of one processor.
     Percent,
-    /// Lost records.
+    /// A count of lost records.
     Lost,
     /// A number of records, for which neither more nor less is better.
     Records,
@@ -85,7 +86,7 @@ impl Unit {
     }
 }
 
-/// A measured figure of one round.
+/// A value that was measured in one round of the benchmark, with its name and unit.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Measure {
     /// The name of the figure.
@@ -96,7 +97,7 @@ pub struct Measure {
     pub unit: Unit,
 }
 
-/// Creates a figure.
+/// Creates a `Measure`: one measured value with its name and unit.
 pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measure {
     Measure { name, value, unit }
 }
@@ -105,10 +106,11 @@ pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measure {
 pub const SERVER_CPU: &str = "server CPU a record";
 /// The name of the figure for the bench's processor time.
 pub const CLIENT_CPU: &str = "client CPU a record";
-/// The name of the figure for the server's maximum memory.
+/// The name under which the server's peak memory use is reported.
 pub const PEAK_MEMORY: &str = "peak memory";
 
-/// The state of a system in one row of the report, kept from one round to the next.
+/// The state of one system during one measurement (a row of the report). It is kept between the rounds of the
+/// measurement.
 pub struct Stage<'a> {
     /// The measured system.
     pub way: &'a dyn Way,
@@ -116,7 +118,7 @@ pub struct Stage<'a> {
     pub safety: Safety,
     /// Whether the system's servers are configured for low latency and not for high throughput.
     pub is_prompt: bool,
-    /// The amount of work.
+    /// The sizes of the measurements, such as the number of records and the duration of a round.
     pub sizes: &'a Sizes,
     /// The topics and payloads that are sent to the system.
     pub load: Arc<Load>,
@@ -135,7 +137,7 @@ impl<'a> Stage<'a> {
         Fleet::start(self.way, self.safety, self.is_prompt, servers)
     }
 
-    /// Opens a connection that sends the whole load to the first server.
+    /// Opens a connection to the first server. This one connection sends all records of the workload.
     ///
     /// # Errors
     /// When the server refuses it.

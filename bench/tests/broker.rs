@@ -24,8 +24,8 @@ use aklight_bench::server::Fleet;
 use aklight_bench::sizes::Sizes;
 use aklight_bench::tail::{self, Plan};
 
-/// The number of records in each test: enough to fill the window several times, and few enough for
-/// a debug build of the broker.
+/// The number of records in each test: several times the limit on unacknowledged records, and few enough for a debug
+/// build of the broker.
 const RECORDS: u64 = 3_000;
 
 const SIZES: Sizes = Sizes {
@@ -58,7 +58,7 @@ fn aklight(kind: Kind) -> Aklight {
     Aklight { kind, ..Aklight::new(program()) }
 }
 
-/// Runs one round of a row of the report with AKLight, and returns the results.
+/// Runs the benchmark `key` (a row of the report) once against AKLight, and returns the results.
 fn outcomes(key: &str) -> Vec<Outcome> {
     let row = ROWS.iter().find(|row| row.key == key).expect("a row of that name");
     let (own, cumulative) = (aklight(Kind::Own), aklight(Kind::Cumulative));
@@ -121,8 +121,8 @@ fn nothing_acknowledged_is_lost_by_kills() {
         for outcome in outcomes(row) {
             let of = |name| figure(&outcome, name);
             assert!(of("lost") == 0.0, "{row}, {}: {} lost", outcome.system, of("lost"));
-            // The server is killed three times, each time after at least a quarter of the 3,000
-            // records was acknowledged.
+            // The server is killed three times, and at least 750 more records (a quarter of 3,000) are acknowledged
+            // before each kill.
             assert!(of("acknowledged") >= 2_250.0, "{}", of("acknowledged"));
             assert!(of("found") >= of("acknowledged") && of("sent") >= of("found"));
         }
@@ -158,8 +158,8 @@ fn a_tail_has_every_record() {
     assert!(tail.pause_seconds == 1 && tail.behind > 0 && !tail.seconds.is_empty());
 }
 
-/// Starts a fake server that acknowledges each PRODUCE. It calls `offset` with the number of the
-/// request to get the offset for the acknowledgement.
+/// Starts a fake server that acknowledges each PRODUCE. Request `n`, counted from 0, is acknowledged with the offset
+/// `offset(n)`.
 fn fake(offset: fn(u64) -> u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");

@@ -41,8 +41,8 @@ use crate::runtime;
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
 const OTHER_FILES: u64 = 256;
 
-/// How long a shutdown waits for the HTTP server to stop. The same limit then applies to the server for
-/// other brokers. It is short, because containers are killed if they do not stop in time.
+/// How long a shutdown waits for the HTTP server to stop. The shutdown then waits equally long for the server that
+/// other brokers connect to. The time is short, because containers are killed if they do not stop in time.
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections that the kernel queues until the broker accepts them. It equals the
@@ -228,7 +228,8 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = interrupt.recv() => Some(EXIT_INTERRUPTED),
                 Ok(ending) = ending.wait_for(Option::is_some) => { why = *ending; None }
             };
-            // A second signal ends the program at once. This is safe, because acknowledged records are already on disk.
+            // A second signal ends the program at once. This is safe, because acknowledged records are already written
+            // to the log files.
             tokio::select! {
                 () = broker.shutdown() => {}
                 _ = terminate.recv() => {}
@@ -267,9 +268,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Returns a warning in two cases. In the first, other machines can connect, which is unsafe because there
-/// is no login. In the second, only this machine can connect, but the advertised address is not local. The
-/// first address in `all` is the one for clients.
+/// Returns a warning if other machines can connect to the broker, which is unsafe because there is no login. If only
+/// this machine can connect, returns a warning only if the advertised address is not local. `all` holds the addresses
+/// that the broker listens on, with the address for clients first.
 fn reach(all: &[Option<SocketAddr>], advertised: Option<&str>) -> Option<String> {
     let all = all.iter().flatten();
     let open = all.clone().filter(|address| !is_loopback(address.ip()));
@@ -334,8 +335,8 @@ fn allow_files(connections: usize, others: u64, events: &Events) -> usize {
     if soft >= wanted {
         return connections;
     }
-    // `others` only estimates the files that are needed for other purposes than connections. So at most half
-    // of the limit is reserved for these files.
+    // `others` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
+    // most half of the limit on open files is reserved for it.
     let allowed = usize::try_from(soft - others.min(soft / 2)).unwrap_or(1).max(1);
     events.warn(
         "limits",

@@ -181,7 +181,7 @@ pub enum Compression {
 /// The settings of HTTP.
 #[derive(Debug, Clone, Default)]
 pub struct HttpConfig {
-    /// Additional host names of this broker.
+    /// Additional host names under which this broker accepts HTTP requests (`--http-hosts`).
     pub hosts: Vec<String>,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNames,
@@ -335,8 +335,8 @@ impl BrokerConfig {
         let longest = (disk_bytes / SEGMENTS_A_DISK).max(SEGMENT_BYTES_MIN);
         let StoreConfig { log, retention, .. } = &mut self.store;
         log.segment_bytes = log.segment_bytes.min(longest);
-        // The log refuses records when less than `reserve_bytes` is free, so that there is always room to compress a
-        // segment.
+        // The log refuses records when less than `reserve_bytes` of the disk is free. The reserve is raised by the size
+        // of one segment, so that there is always room to write a segment's compressed copy.
         log.reserve_bytes += log.segment_bytes;
         self.store.disk_bytes = retention.bytes.map(|_| disk_bytes);
         self
@@ -354,8 +354,8 @@ impl BrokerArgs {
 /// 7001 gives 7071. So brokers on one machine use different HTTP ports.
 pub const HTTP_ABOVE: u16 = 70;
 
-/// Returns the default address for HTTP, which depends on `--listen`. If the system chooses the port of `--listen`, it
-/// also chooses the port for HTTP.
+/// Returns the default address for HTTP, which depends on `--listen`. If the port of `--listen` is 0, the port for HTTP
+/// is 0 too, so that the system chooses both.
 fn http_beside(listen: SocketAddr, wrong: &mut Vec<String>) -> Option<SocketAddr> {
     let port = match listen.port() {
         0 => Some(0),
@@ -493,7 +493,7 @@ mod tests {
             peers("2@b:7090, 1@a:7090,3@[::1]:7090"),
             Ok((3, Some("0.0.0.0:7090".parse().expect("an address"))))
         );
-        // Other brokers connect to the address that --peers gives for this broker.
+        // The broker listens on the port of its own entry in --peers, because other brokers connect to that port.
         let own = peers("1@a:7090,2@b:7192").expect("resolves").1;
         assert_eq!(own, Some("0.0.0.0:7192".parse().expect("an address")));
         for (wrong, said) in [

@@ -14,7 +14,8 @@ use std::time::Duration;
 /// How often the number of ended connections is checked.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// Returning memory to the system is postponed if at least `CROWD` connections end between two checks.
+/// The broker periodically returns unused memory to the system. It postpones this if at least `CROWD` connections have
+/// ended since the previous periodic check.
 const CROWD: u64 = 256;
 
 /// The number of connections of all kinds that have ended.

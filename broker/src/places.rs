@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::memory;
 
-/// The maximum number of connections that were replaced by others and have not ended yet. Each of them has an open
-/// socket.
+/// The maximum number of connections that were evicted to make room for new ones, but have not ended yet. Each of them
+/// still has an open socket.
 const LEAVING_MAX: usize = 64;
 
 /// The pause between two attempts to get a connection slot (a place).
@@ -42,14 +42,15 @@ const WAIT_STEP: Duration = Duration::from_millis(100);
 /// search takes a few microseconds and many connections may arrive at once.
 const REFUSED_FOR_US: u64 = 10_000;
 
-/// A producer can be replaced only after it has been quiet for `PRODUCER_PATIENCE` times as long as other
-/// connections. A disconnected producer loses no records, but it has to connect again.
+/// An idle connection may be closed to make room for a new one. Before a producer's connection is closed, it must be
+/// idle `PRODUCER_PATIENCE` times as long as any other kind of connection. The producer then loses no records, but it
+/// has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
 pub struct Places {
     max: usize,
-    /// How long a connection must have been quiet before another one can replace it.
+    /// How long a connection must have been idle before it may be closed to make room for a new one.
     quiet_us: u64,
     clock: SharedClock,
     state: Mutex<Seats>,
@@ -60,7 +61,8 @@ struct Seats {
     seats: HashMap<u64, Arc<Seat>>,
     taken_before: u64,
     leaving: usize,
-    /// The most recently refused address, and the time until which its further connections are refused too.
+    /// The address of the client that was refused most recently, and a deadline. Until the deadline, new connections
+    /// from that address are refused too.
     refused: Option<(IpAddr, u64)>,
 }
 
@@ -135,14 +137,16 @@ impl Places {
     }
 }
 
-/// Finds the address with the most connections, and returns its least useful connection. Returns `None` unless that
-/// address has at least two connections more than `from`.
+/// Chooses a connection to close in favour of a new one from the address `from`. Returns the id of the least useful
+/// connection of the address that has the most connections. Returns `None` unless that address has at least two
+/// connections more than `from`.
 fn of_the_largest(seats: &HashMap<u64, Arc<Seat>>, from: IpAddr) -> Option<u64> {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     seats.values().for_each(|seat| *counts.entry(seat.from).or_default() += 1);
     let own = counts.get(&from).copied().unwrap_or_default();
     let (largest, most) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    // A difference of one connection is not enough, because the two addresses would then keep evicting each other's
+    // A connection of the address `largest` is evicted only if that address has at least two more connections than
+    // `from`, the new client's address. With a difference of one, the two addresses would keep evicting each other's
     // connections.
     let of_it = seats.iter().filter(|(_, seat)| seat.from == largest && most > own + 1);
     of_it.min_by_key(|(_, seat)| seat.rank()).map(|(number, _)| *number)
@@ -178,7 +182,8 @@ impl Seat {
         self.is_served.load(Ordering::Relaxed) && !self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns the rank of the connection. The connection with the lowest rank is replaced first.
+    /// Returns the rank of the connection. When all slots are taken, the connection with the lowest rank is the first
+    /// to lose its slot to a new one.
     fn rank(&self) -> (bool, bool, bool, u64) {
         let is = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
         (self.is_needed(), is(&self.produces), is(&self.is_valid), self.since_us())
@@ -348,7 +353,8 @@ mod tests {
         clock.advance_us(3_000_000);
         all[2].touch();
         let lost = |place: &Place| place.lost().is_cancelled();
-        // The new connections have not been quiet, so they are not replaced.
+        // Each new connection replaces an idle one. The new connections do not replace each other, because they have
+        // not been idle for long enough.
         let mut newcomers = Vec::new();
         for next in [3, 1] {
             assert!(!lost(&all[next]));
@@ -361,7 +367,7 @@ mod tests {
         newcomers.push(take().expect("the producer is quiet"));
         assert!(lost(&all[0]));
         assert!(take().is_none() && !lost(&all[2]) && !lost(&all[4]));
-        // A connection can be replaced if its client does not read what the broker sends.
+        // A connection can be closed to make room for a new one if its client does not read what the broker sends.
         clock.advance_us(3_000_000);
         newcomers.iter().chain([&all[2]]).for_each(|place| place.serve(true));
         assert!(take().is_none());

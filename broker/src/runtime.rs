@@ -5,9 +5,9 @@
 //! hangs too. The log ensures that at most one runtime thread writes in this way. The runtime has at least
 //! two threads, so another one remains to serve clients.
 //!
-//! A second thread alone is not enough. Idle threads of the runtime sleep, and only one of them waits for
-//! sockets and timers. If that thread starts a task and hangs, nothing wakes the others. So a thread outside
-//! of the runtime periodically wakes one of them.
+//! A second thread alone is not enough. Idle threads of the runtime sleep, and only one of them waits for sockets and
+//! timers. If the waiting thread starts a task and hangs, nothing wakes the sleeping threads. So a thread outside of
+//! the runtime periodically wakes one of the runtime's threads.
 
 use std::io;
 use std::thread::{Builder, available_parallelism, sleep};
@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-/// The interval at which a sleeping runtime thread is woken. A thread that hangs can delay clients by this
-/// interval at most.
+/// How often a sleeping runtime thread is woken, so that it can take over from a thread that hangs on the disk. Clients
+/// are then delayed by this interval at most.
 const WAKE_EVERY: Duration = Duration::from_millis(500);
 
 pub fn start() -> io::Result<Runtime> {
@@ -45,7 +45,8 @@ mod tests {
 
     use super::*;
 
-    /// Echoes each byte. If the first client sends `!`, the thread blocks until the channel `disk` receives a message.
+    /// Echoes each byte. If the first client sends `!`, the thread blocks, as if on a hanging disk, until the channel
+    /// `disk` receives a message.
     async fn serve(listener: TcpListener, disk: Receiver<()>) {
         let mut disk = Some(disk);
         loop {

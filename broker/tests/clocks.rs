@@ -93,7 +93,8 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     let mut nc = Nc::connect(broker.address);
     let position = nc.ask("REGISTER_CONSUMER|first|1");
     broker.produce("unread", 1);
-    // Many clients register at once, so that they share the syncs.
+    // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
+    // registrations.
     let (address, ids) = (broker.address, Vec::from_iter(1..CONSUMERS_MAX));
     std::thread::scope(|scope| {
         for ids in ids.chunks(200) {
@@ -130,7 +131,7 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         let broker = Running::start(folder.path(), off_days * DAY_MS);
         broker.produce(CPU, 1);
         broker.produce("metrics/docker/host/gone/cpu", 1);
-        // The broker deletes old records as soon as it starts. An event reports what it deletes.
+        // Retention runs as soon as the broker starts. If it had deleted any records, an event would report that.
         let events = get(broker.http, "/debug/events").1;
         assert!(!events.contains("now starts at"), "{off_days}: {events}");
         broker.end();
@@ -192,8 +193,8 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
         let pattern = "m/#".parse().expect("a pattern");
         client.first_since(&pattern, partition, now - 1_000_000, time_of).await.expect("found")
     });
-    // The record at offset 3000 has the requested timestamp. The search may stop a little earlier,
-    // at a record whose timestamp is a day ahead.
+    // The record at offset 3000 has the requested timestamp. The search may stop a little earlier, at a sample from the
+    // machine whose clock is a day ahead.
     assert!((2985..=3000).contains(&found.0), "{found}");
     broker.end();
 }

@@ -12,8 +12,8 @@ use support::{BrokerProcess, wait_for, wait_until};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
-/// The time limit for the answer to a PRODUCE without a majority. It is about twice the time that
-/// PROTOCOL.md states, because the machine may be busy.
+/// The time within which a broker must refuse a PRODUCE if it cannot reach a majority of brokers. It is about twice the
+/// time that PROTOCOL.md states, because the machine may be busy.
 const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 
 #[test]
@@ -188,7 +188,7 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
         status == 409 && text.contains("does not answer")
     });
     cluster.start_one(2);
-    // A user chose broker 2 as the leader, so it leads again some time after its return.
+    // The leadership was transferred to broker 2 on request, so broker 2 gets it back some time after its restart.
     wait_for("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
     assert!(cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
 }
@@ -290,8 +290,8 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
             Some(nc.ask(&format!("REGISTER_CONSUMER|{id}|1"))).filter(|ok| ok.starts_with("OK|"))
         })
     };
-    // These consumers stay connected, so they must not expire. They register first, so a wrong
-    // expiry would affect them before the consumer named "gone".
+    // These consumers stay connected, so they must not expire. They register before the consumer "gone", which must
+    // expire. So if they wrongly expired, they would do so first.
     let _idle = [1, 2, 3].map(|id| {
         let mut nc = cluster.nc(id);
         register(&mut nc, &format!("connected{id}"));

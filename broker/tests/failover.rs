@@ -52,7 +52,7 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
     cluster.wait_until_ready();
     let stored = cluster.records(2);
     told.iter().for_each(|told| told.check(&stored));
-    // The producer connects to each broker and repeats its records, which are already stored.
+    // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
     let once = told.iter().find(|told| told.name == "once").expect("it worked");
     for id in cluster.ids() {
         let mut nc = cluster.nc(id);
@@ -167,8 +167,8 @@ fn writes_alone(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
 #[test]
 fn what_a_leader_wrote_alone_goes_though_its_disk_is_damaged_in_the_middle_of_it() {
     let mut cluster = Cluster::start(3, &["--partitions", "1", "--allow-faults"]);
-    // An isolated leader steps down within a second. On a busy machine, it may not write all three
-    // records in that time, so the test makes several attempts.
+    // The test needs an isolated leader to write three records, but such a leader steps down within a second. A busy
+    // machine may be too slow for that, so the test makes several attempts.
     let (leader, texts) = (0..20)
         .find_map(|attempt| writes_alone(&cluster, attempt))
         .expect("a leader writes three records while it is alone");
@@ -282,8 +282,8 @@ fn damage_that_a_reader_finds_is_mended_and_can_be_seen_afterwards() {
     wait_for("broker 3 has all", || {
         cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 20)
     });
-    // A broker reads records from memory if it has just written them. After a restart, it reads
-    // them from the disk.
+    // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the
+    // damaged file on the disk.
     cluster.kill(3);
     cluster.start_one(3);
     let log = partition_log(&cluster, 3);

@@ -50,7 +50,7 @@ fn a_folder_without_permission_is_named() {
     let said = fails(&file.join("data"), &[]);
     assert!(said.contains("cannot be used as --data-dir"), "{said}");
     if nix::unistd::geteuid().is_root() {
-        // Root may write to every folder, so the rest of the test needs another user.
+        // Root may write to every folder, so the broker is run as another user.
         let locked = folder.path().join("locked");
         fs::create_dir(&locked).expect("made");
         fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
@@ -143,7 +143,8 @@ fn a_client_that_never_reads_is_cut_off_and_holds_nobody_up() {
     let (mut quick, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(quick.ask("SUBSCRIBE|#"), "OK");
     let payload = "x".repeat(100_000);
-    // All these records together are larger than the kernel's buffers of one connection.
+    // These 30 MB of records overflow the kernel's buffers for the connection of `stalled`, the client that never
+    // reads.
     for n in 0..300 {
         assert!(producer.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
         assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
@@ -344,7 +345,7 @@ fn damage_of_what_a_checkpoint_holds_changes_nothing() {
     let segment = "00000000000000000000.log";
     damage(&folder.path().join("metadata.log").join(segment), b"create");
     damage(&folder.path().join("metadata.log").join(segment), b"consumer");
-    // The first entry of every log holds the members of the Raft group.
+    // This damages the log's first entry, which lists the members of the Raft group and contains the text `configs`.
     damage(&folder.path().join("partition_0.log").join(segment), b"configs");
     let broker = BrokerProcess::start(folder.path());
     let mut nc = broker.connect();
@@ -425,7 +426,7 @@ fn a_lost_tail_is_told_and_its_offsets_are_not_used_again() {
     let broker = BrokerProcess::start(folder.path());
     let mut nc = broker.connect();
     let partition = u32::from(path.to_string_lossy().contains("partition_1"));
-    // The loss is reported before a new record is written.
+    // The broker reports the lost records at once, even though no new record has been written yet.
     let text = nc.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
     assert!(text.contains("damaged") && text.contains("100"), "{text}");
     assert!(nc.ask("PRODUCE|t|k|after").starts_with("ACK|t|100|"));

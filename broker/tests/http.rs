@@ -1,4 +1,4 @@
-//! Tests the HTTP interface to the records, and the web page. There is one test for each rule.
+//! Tests the HTTP interface to the records, and the web page. Each test checks one behaviour.
 
 mod support;
 
@@ -190,7 +190,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
     }
-    // The first sample is already part of the last one-minute rollup.
+    // The first of these two samples falls into a minute that the newest one-minute rollup already covers.
     for (back_ms, value) in [(MINUTE + 1, 50), (1000, 7)] {
         produce(&mut nc, "metrics/docker/h/cpu", &sample(back_ms, value));
     }
@@ -242,7 +242,7 @@ fn both_directions_are_told_from_minutes_and_up_to_now() {
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
-    // At first, the producer did not measure received and sent bytes separately.
+    // The older rollup (`before`) has only a total. The newer one also has the received and the sent bytes.
     let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
     let since = json!({"ts": minute(3), "value": 7, "min": 1, "max": 9, "count": 60,
         "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
@@ -329,15 +329,16 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut nc = broker.connect();
     assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
-    // The test sends 100,000 records of 300 bytes. This is more than the socket buffers hold, and
-    // more than the stream may lag behind.
+    // The test sends 100,000 records of 300 bytes. This is more than the socket buffers hold, and more than an event
+    // stream may fall behind before the broker closes it.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
     for _ in 0..100 {
         nc.send_bytes(record.repeat(1000).as_bytes());
     }
     nc.send("PING|all");
     while nc.line().expect("an answer") != "PONG|all" {}
-    // A client that is not disconnected gets all records, and then an `alive` event.
+    // The records must be followed by a `cut` event, with which the broker disconnects a slow client. If the broker
+    // kept the client, an `alive` event would follow instead.
     let mut rest = std::iter::from_fn(|| events.next());
     let last = rest.find(|(name, _)| name != "records").expect("a last event");
     assert_eq!(last.0, "cut");
@@ -456,7 +457,8 @@ fn pages_of_elsewhere_are_kept_out() {
             assert_eq!(get(path, stranger), 403, "{path} {stranger}");
         }
     }
-    // Paths without data are open to every client, so that the page itself can say what is refused.
+    // Paths that return no stored data are open to every client. The web page can therefore load, and tell the user
+    // that its requests for data are refused.
     for path in ["/", "/page/main.js", "/openapi.json", "/livez", "/readyz"] {
         for stranger in strangers {
             assert_eq!(get(path, stranger), 200, "{path} {stranger}");
@@ -532,7 +534,7 @@ fn containers_have_the_names_that_dashboards_ask_for() {
         assert!(answer.contains("content-type: text/plain; version=0.0.4"), "{answer}");
         assert!(answer.contains(some), "{answer}");
         assert!(!answer.contains("gone"), "{answer}");
-        // A counter that is missing in the samples is not estimated.
+        // The samples contain no total CPU time, and the broker must not estimate one from the percentages.
         assert!(!answer.contains("container_cpu_usage_seconds_total"), "{answer}");
         assert!(!answer.contains("container_cpu_time_seconds_total"), "{answer}");
         let by_address = get(broker.http, "/metrics").1;
@@ -540,8 +542,8 @@ fn containers_have_the_names_that_dashboards_ask_for() {
     }
 }
 
-/// When a user has told the broker to forget a machine, the topics of that machine are not shown,
-/// although their records are still stored.
+/// When a user has told the broker to forget a machine, the topics of that machine are not shown, although their
+/// records are still stored.
 #[test]
 fn a_machine_that_is_forgotten_has_no_containers_until_it_sends_again() {
     let (_folder, broker) = broker();
@@ -612,7 +614,8 @@ fn a_history_of_many_lines_has_fewer_steps() {
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
     let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
-    // 1,200 time series of 166 steps each have about 200,000 points.
+    // A reply is limited to 200,000 points. The request is for 300 topics with 4 fields each, so each of these 1,200
+    // time series gets at most 166 points. Only 600 series are returned, because the records have only 2 of the fields.
     assert_eq!(history["step"], (to - from).div_ceil(166));
     assert_eq!(history["series"].as_array().expect("a list").len(), 600);
 }
@@ -663,7 +666,7 @@ fn a_history_of_too_much_loses_neither_its_newest_values_nor_a_word_about_it() {
     produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
-    // There are 900 steps, and the last one begins with the newest record.
+    // The period is divided into 900 steps of 960 ms. The last step begins at the time of the newest record.
     let (from, to) = (newest - 899 * 960, newest + 960);
     let path = format!("/api/history?match=t&points=900&from={from}&to={to}");
     let history = json(broker.http, &path);
@@ -745,7 +748,7 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     let (_folder, broker) = broker();
     let (status, said) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
     assert_eq!((status, said.contains("metrics/shop/orders is 42")), (200, true), "{said}");
-    // The next value is sent as curl sends it, and the one after it over the line protocol.
+    // The value 43 is sent with the content type that curl uses. The value 7 is sent over the line protocol.
     let form = "application/x-www-form-urlencoded";
     assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
     broker.connect().ask("PRODUCE|metrics/shop/carts|k|7");

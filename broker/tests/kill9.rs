@@ -101,7 +101,8 @@ fn converse(
 
 #[test]
 fn nothing_acknowledged_is_lost_doubled_or_out_of_order_over_fifty_kills() {
-    // The clients' broken connections are expected; their panics would only fill the output.
+    // A client thread panics when a kill of the broker breaks its connection. This is expected, so these panics are not
+    // printed.
     let quiet = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if std::thread::current().name().is_none_or(|name| !name.starts_with("client")) {
@@ -156,7 +157,7 @@ fn wait_for_acks(told: &[Arc<Told>]) {
     }
 }
 
-/// Returns every stored record as (partition, offset, topic, number), sorted by partition.
+/// Returns every stored record as (partition, offset, topic, the number in its payload), sorted by partition.
 fn read_all(broker: &BrokerProcess) -> Vec<(u32, u64, String, u64)> {
     let mut nc = broker.connect();
     let mut all = Vec::new();

@@ -1,5 +1,4 @@
-//! Brokers are added, removed and replaced while the cluster works. A broker's number is never used
-//! again.
+//! Brokers are added, removed and replaced while the cluster works. The id of a removed broker is never used again.
 
 mod support;
 
@@ -57,8 +56,8 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     let stored = cluster.records(4);
     told.iter().for_each(|told| told.check(&stored));
     assert_same(&cluster.records(1), &stored);
-    // Broker 2 cannot rejoin by itself. If it was down and missed its removal, the other brokers
-    // tell it that it was removed.
+    // Make broker 2 forget its removal, as if it had been down when it was removed. It still cannot rejoin, because the
+    // other brokers tell it of the removal.
     forget_removal(&cluster.data_dir(2));
     cluster.spawn(2);
     let (status, said) = cluster.process(2).wait_for_end();
@@ -216,8 +215,8 @@ fn a_first_start_that_was_cut_off_does_not_say_how_many_partitions_there_are() {
 fn one_alone_that_was_stopped_before_its_partitions_began_begins_them() {
     let folder = tempfile::tempdir().expect("a folder");
     drop(BrokerProcess::start(folder.path()));
-    // The next lines simulate an interrupted first start. The first entries of the metadata were
-    // written, but the partitions have no entries yet.
+    // The next lines simulate an interrupted first start: the metadata log has its first entries, but `broker.json` is
+    // not marked as complete, and a partition's log does not exist yet.
     let identity = folder.path().join("broker.json");
     let kept = std::fs::read_to_string(&identity).expect("its identity");
     let mut kept: Value = serde_json::from_str(&kept).expect("JSON");
@@ -234,7 +233,7 @@ fn one_alone_that_was_stopped_before_its_partitions_began_begins_them() {
 fn the_last_are_not_removed() {
     let mut cluster = Cluster::start(3, SMALL);
     cluster.kill(3);
-    // A repeated request waits again until the removal is complete.
+    // The request is repeated until it succeeds. Each repetition waits for the same removal to complete.
     wait_for("it is removed", || cluster.post(1, "/cluster/remove", &json!({ "id": 3 })).0 == 200);
     cluster.done(1, "/cluster/remove", &json!({ "id": 3 }));
     wait_for_voters(&cluster, 1, &[1, 2]);

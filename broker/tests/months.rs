@@ -31,7 +31,7 @@ fn hours_are_kept_when_their_samples_are_deleted() {
         let rollup = json!({"ts": hour(back), "value": value, "min": 1, "max": 90, "count": 300, "unit": "percent"});
         produce(&mut nc, "rollup/5m/metrics/docker/h/web/cpu", &rollup);
         produce(&mut nc, "metrics/docker/h/web/cpu", &json!({"ts": hour(back), "value": value}));
-        // Metrics that users publish themselves have no rollups.
+        // Metrics that users publish themselves have no one-minute or five-minute rollups.
         produce(&mut nc, "metrics/shop/orders", &json!({"ts": hour(back), "value": value}));
     }
     // With the prefix `rollup/30d/`, this topic would exceed the maximum length of a topic.

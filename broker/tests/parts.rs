@@ -1,5 +1,5 @@
-//! Reads a rare topic from large batches. All of its records are found, whatever the offset at
-//! which the reader begins.
+//! Tests reading a topic that has only a few records within large batches. All records of the topic must be found,
+//! whatever the offset at which the reader begins.
 
 mod support;
 

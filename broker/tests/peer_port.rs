@@ -21,7 +21,7 @@ const SMALL: &[&str] = &["--partitions", "2"];
 /// The number of Raft groups: the metadata and two partitions.
 const GROUPS: u32 = 3;
 
-/// The number of a broker that does not exist.
+/// The id of a broker that does not exist.
 const STRANGER: u64 = 99;
 
 /// The time limit for an answer. It is reached only if the broker does not run.
@@ -127,8 +127,8 @@ fn who_is_no_member_is_told_nothing_and_changes_nothing() {
         assert!(!cluster.get(at.id.0, "/cluster").1.contains(&id));
         assert!(!cluster.get(at.id.0, "/debug/events").1.contains(&id));
     }
-    // Even a client that knows the cluster's id is refused if it claims a wrong broker number. The
-    // test tries an unknown number, and the number of the receiving broker itself.
+    // Even a client that knows the cluster's id is refused if it claims a wrong broker id. The test tries an unknown id
+    // (`STRANGER`), and the id of the receiving broker itself.
     let stranger = Voice::new(id);
     let body = vote_request(u64::MAX, STRANGER);
     for at in peers(&cluster) {

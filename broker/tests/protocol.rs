@@ -118,8 +118,7 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     consumer.ask("QUIT");
     assert!(nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
     assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), first, "it is known");
-    // The earlier connection of this consumer may end a moment later. Until then, the consumer
-    // cannot be forgotten.
+    // The earlier connection of this consumer may end a moment later. Until then, the broker refuses FORGET_CONSUMER.
     wait_for("it is forgotten", || nc.ask("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
     let refused = nc.ask("FORGET_CONSUMER|c");
@@ -581,8 +580,8 @@ fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
     (0..2000).for_each(|_| assert!(first.line().expect("pushed").starts_with("MESSAGE|a|")));
     drop(first);
     let mut next = broker.connect();
-    // The commands are sent together, without waiting for replies. So the broker has pushed nothing
-    // on this connection yet when it reads the acknowledgement.
+    // The commands are sent together, without waiting for replies. So the broker reads the ACK before it has sent any
+    // record on this connection.
     next.send(&format!("REGISTER_CONSUMER|c|1\nSUBSCRIBE|a\nACK|a|1989|{p}\nPING|x"));
     assert!(next.line().expect("its position").contains(&format!("{p}:0")));
     next.expect("OK");
@@ -615,8 +614,9 @@ fn an_acknowledgement_does_not_pass_what_another_pattern_is_still_owed() {
     broker.kill();
     let broker = BrokerProcess::start(folder.path());
     let positions = broker.connect().ask("REGISTER_CONSUMER|c|1");
-    // The ACK must not skip the older records of topic `b`. Either they were sent before the broker
-    // read the ACK, or the stored position is still 0, so that the consumer gets them later.
+    // The ACK must not skip the older records of topic `b`. Either these records were pushed to the consumer before the
+    // broker read the ACK (`sent` counts them), or the stored position is still 0 (`owed`), so that the consumer gets
+    // them later.
     let owed = positions.contains(&format!("{p}:0"));
     assert!(owed || sent >= 499, "{sent} sent, {positions}");
 }

@@ -1,13 +1,13 @@
-//! Tests that every broker returns a record once any client has received the record or its
-//! acknowledgement.
+//! Tests that reads are up to date. Once any client has received a record or its acknowledgement, every broker must
+//! return that record.
 
 mod support;
 
 use support::cluster::Cluster;
 use support::{Nc, wait_for};
 
-/// The number of records. Many are needed to detect a broker that wrongly reads only its own copy
-/// of the log, because such a broker misses only about one record in seven.
+/// How many times the test stores a record and reads it back at another broker. A broker that wrongly answers before
+/// its copy of the log has caught up misses only about one record in seven, so many rounds are needed.
 const ROUNDS: u64 = 100;
 
 /// Returns the number of records in a multi-line reply. This number is the field after the first
@@ -80,7 +80,7 @@ fn a_record_that_was_acknowledged_is_shown_while_a_new_leader_is_elected() {
     for reader in &mut readers {
         assert_eq!(count(&reader.listing("FETCH|t|0")), 20);
     }
-    // The last broker is alone now, and shows the records of its own copy.
+    // After this kill only one broker is left. It still serves the records in its own copy of the log.
     cluster.kill(followers[0]);
     wait_for("it is not ready", || cluster.get(followers[1], "/readyz").0 == 503);
     assert_eq!(count(&readers[1].listing("FETCH|t|0")), 20);

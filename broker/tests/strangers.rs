@@ -25,7 +25,7 @@ fn begin(address: SocketAddr, text: &str) -> TcpStream {
     socket
 }
 
-/// Connects from another address of this machine.
+/// Connects from the loopback address `127.0.0.{last}`, so that the broker sees a client with another address.
 fn from_elsewhere(last: u8, to: SocketAddr) -> Nc {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     let here = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
@@ -75,12 +75,12 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
     drop((idle, not_reading));
 }
 
-/// Each client sends many requests at once. While its first request waits for other requests to
-/// finish, the broker does not read from the connection.
+/// Many clients each send many requests at once, so most requests wait for their turn. The broker does not read from a
+/// connection while a request of that connection waits. It must still answer a new client's health check soon.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
-    /// The time limit for an answer. It is shorter than the time that the broker lets a request
-    /// wait when too many requests are in progress.
+    /// The time limit for an answer. When too many requests are in progress, the broker lets further ones wait, up to a
+    /// timeout. This limit is shorter than that timeout.
     const SOON: Duration = Duration::from_secs(8);
     let (_folder, broker) = started_with(&[]);
     let mut nc = broker.connect();
@@ -115,7 +115,7 @@ fn a_quiet_connection_makes_room_and_one_in_use_does_not() {
     silent.read_to_string(&mut told).expect("it ends");
     assert!(told.starts_with("ERR|busy|") && told.contains("connect again"), "{told}");
     assert!(producer.ask("PRODUCE|other|k|v").starts_with("ACK|"));
-    // Next, the broker closes the connection that only sent a PING.
+    // To make room for another client, the broker closes `second`, which has sent only a PING.
     let mut third = let_in(|| broker.connect());
     drop(second);
     assert!(third.ask("PRODUCE|t|k|v").starts_with("ACK|t|"));
@@ -141,12 +141,13 @@ fn one_address_does_not_keep_the_others_out() {
 
 #[test]
 fn unfinished_long_lines_make_room_for_others() {
-    // With these limits, two lines of the maximum length may come in at once.
+    // With these limits, the broker receives only two long lines at a time.
     let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
     let (_folder, broker) = started_with(&flags);
     let half = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
     let mut halves: Vec<_> = (0..3).map(|_| begin(broker.address, &half)).collect();
-    // The clients continue to send single bytes, so that none of them is idle.
+    // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
+    // them is idle.
     wait_for("one of them is cut off", || {
         halves.iter_mut().any(|half| half.write_all(b"x").is_err())
     });

@@ -69,8 +69,8 @@ pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
 
 async fn forget_machine(client: &mut Client, producer: &str) -> anyhow::Result<()> {
     let own = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
-    // The record that marks the machine as forgotten gets the same key as the machine's samples. Later
-    // samples are then stored after it in the same partition.
+    // The record produced below marks the machine as forgotten. It gets the same key as the machine's samples (`own`).
+    // Later samples then go to the same partition and are stored after this record.
     let key = own.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
     let word = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
@@ -97,8 +97,8 @@ async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let now_ms = SystemClock::new().wall_ms();
     let word = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
     let topic = format!("consumers/{id}");
-    // The consumer writes its status records to this topic. The new record has the same key as the status records, so
-    // that it is stored after them in their partition.
+    // The consumer writes its status records to this topic. The `forgotten` record uses the same key as they do, so
+    // that it is stored in the same partition, after them.
     client.produce(&topic, topic.as_bytes(), word.to_string().as_bytes()).await?;
     Ok(())
 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::connect::BrokerListArgs;
 
 /// How long opening a connection may take. The limit is short, because a healthy broker in the same network accepts a
-/// connection at once, and another broker may answer instead.
+/// connection at once. If one broker does not, the next one can be tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a query may take. A healthy broker answers at once.

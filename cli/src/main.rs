@@ -121,7 +121,7 @@ impl Command {
         )
     }
 
-    /// Whether log lines would appear in the middle of what the command draws.
+    /// Whether the command draws a full-screen display on the terminal, so that log lines on stderr would garble it.
     fn draws_over_its_log(&self) -> bool {
         matches!(self, Self::Top(args) if args.draws()) && std::io::stderr().is_terminal()
     }

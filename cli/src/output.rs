@@ -1,7 +1,7 @@
 //! Prints the results of commands: tables for people, JSON for programs.
 //!
 //! Invariant: bytes that came from outside reach a terminal only through [`printable`], so that no record can move the
-//! cursor or change a title. There is no paging, because `| less` does it.
+//! cursor or change the window title. There is no paging, because `| less` does it.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -149,7 +149,7 @@ pub fn message_json(message: &Message) -> Value {
         "key": value(&message.key, extras.has_null_key()),
         "payload": value(&message.payload, extras.has_null_payload()),
     });
-    // Names may repeat, so headers are a list of pairs in their original order.
+    // Header names may repeat, so the headers are printed as a list of pairs in their original order.
     let headers: Vec<_> =
         extras.headers().map(|(name, value)| json!([name, bytes_json(value)])).collect();
     if !headers.is_empty() {

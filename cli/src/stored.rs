@@ -18,9 +18,8 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-/// The number of records that are searched at first when the user asks for the newest matching records.
-/// The search covers the end of a partition. If too few records match, it is repeated with eight times
-/// as many records.
+/// When the user asks for the newest matching records, this many records at the end of a partition are searched first.
+/// If too few of them match, the search is repeated with eight times as many records.
 const NEWEST_WINDOW: u64 = 1024;
 
 /// The position at which reading begins.
@@ -28,7 +27,7 @@ const NEWEST_WINDOW: u64 = 1024;
 pub enum From {
     /// At this offset in each partition.
     Offset(u64),
-    /// At this time, in Unix milliseconds.
+    /// Reading begins at this time, in Unix milliseconds.
     Time(u64),
     /// Reading begins with the newest N records, where N is the value of this variant. The records of all
     /// partitions are counted together.
@@ -62,7 +61,8 @@ pub fn moment(text: &str) -> Result<u64, String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
     ms: u64,
-    /// Whether the user gave a time of day without a date. The span may then end on the day after it begins.
+    /// Whether the user gave a time of day without a date. The time span may then end on the day after it begins, as in
+    /// 22:00 to 06:00.
     is_time: bool,
 }
 
@@ -223,7 +223,7 @@ async fn newest(
     }
 }
 
-/// Returns the time at which a record was measured, as its payload says.
+/// Returns the time of measurement from the field `ts` of a record's payload.
 pub fn time_of(message: &Message) -> Option<u64> {
     let payload: serde_json::Value = serde_json::from_slice(&message.payload).ok()?;
     payload["ts"].as_u64()

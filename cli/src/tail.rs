@@ -1,9 +1,9 @@
 //! `aklight tail`: prints records as they arrive. If the user asks for stored records, it prints them first.
 //!
-//! No record is missing or printed twice between stored and live records. The subscription is opened first and reports
-//! the offset at which it begins in each partition. The records before these offsets are fetched and printed. The live
-//! records wait until this is finished. The broker keeps no offsets for this consumer, and the client reconnects by
-//! itself.
+//! No record is missed or printed twice when the output changes from stored to live records. The subscription is opened
+//! first and reports the offset at which it begins in each partition. The records before these offsets are fetched and
+//! printed. The live records wait until this is finished. The broker keeps no offsets for this consumer, and the client
+//! reconnects by itself.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -135,7 +135,8 @@ async fn reader_gone() {
     let mut check = tokio::time::interval(READER_CHECK);
     loop {
         check.tick().await;
-        // No events are requested, because `poll` always reports errors, and a pipe without a reader is an error.
+        // A pipe without a reader causes `POLLERR`. `poll` reports that event without being asked, so no events are
+        // requested.
         let mut fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
         let told = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|told| told > 0);
         if told && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR)) {

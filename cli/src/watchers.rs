@@ -14,10 +14,12 @@ use serde_json::Value;
 
 use crate::output::printable;
 
-/// The longest time between two records of a working consumer. It allows for one or two failed attempts to write.
+/// A consumer that has written no status record for this long counts as not working. The limit allows for one or two
+/// failed attempts to write.
 pub const SILENT_MS: u64 = 20_000;
 
-/// How long to wait for a new record of a consumer whose clock may be wrong.
+/// How long to wait for a new record from a consumer that seems silent. Its last record may look old only because its
+/// clock is wrong.
 const WAIT_MAX: Duration = Duration::from_secs(6);
 
 /// A consumer, as described by its newest record.
@@ -27,7 +29,7 @@ pub struct Watcher {
     pub id: String,
     /// Whether the consumer is working now.
     pub works: bool,
-    /// Whether a user chose to forget the consumer.
+    /// Whether a user has removed the consumer from monitoring ("forgotten" it).
     pub forgotten: bool,
     /// The consumer's newest record.
     pub record: Value,
@@ -35,7 +37,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Reads the record of a consumer. Returns `None` for any other record.
+    /// Parses a status record that a consumer wrote to `consumers/{id}`. Returns `None` for any other record.
     pub fn read(message: &Message, now_ms: u64) -> Option<Self> {
         let id = message.topic.as_str().strip_prefix("consumers/")?.to_owned();
         let record: Value = serde_json::from_slice(&message.payload).ok()?;
@@ -45,8 +47,8 @@ impl Watcher {
         Some(Self { id, works, forgotten, record, offset: message.offset })
     }
 
-    /// Returns the consumer with an updated field `works`. `lately` says whether a record of the consumer has arrived
-    /// recently, by the caller's clock.
+    /// Recomputes whether the consumer is working, from the arrival time of its status record instead of the record's
+    /// timestamp. `lately` says whether such a record has arrived recently, by the caller's clock.
     pub fn heard(self, lately: bool) -> Self {
         let works = lately && self.record["state"] == "working";
         Self { works, ..self }

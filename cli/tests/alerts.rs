@@ -310,7 +310,8 @@ fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     assert_eq!(firing(), ["used"]);
     running.signal(Signal::SIGKILL);
     running.wait();
-    // The alert of the rule `used` (memory use) ends, because the machine's memory use is now unknown.
+    // The producer was killed, so the machine's memory use is unknown. This ends the alert of the rule `used`, which
+    // watches memory use. Only the rule `silent`, which detects missing samples, then fires.
     wait_until("it is silent", || firing() == ["silent"]);
     let unknown = run(&["forget", "older", &scene.brokers]);
     let said = String::from_utf8_lossy(&unknown.stderr).into_owned();
@@ -321,16 +322,17 @@ fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     wait_until("it is back", || firing() == ["used"]);
 }
 
-/// A forgotten machine must reappear when it sends samples again. This must work with any record key,
-/// because a script that sends samples may choose its own key.
+/// A machine that was removed with `aklight forget` must reappear when it sends samples again. This must work with any
+/// record key, because a script that sends samples may choose its own key.
 #[test]
 fn a_forgotten_machine_is_back_whatever_the_key_of_its_samples() {
     let scene = Scene::open();
     std::fs::write(scene.path("rules.toml"), GOING).expect("written");
     let mut consumer = Running::start(scene.consumer());
     scene.until_registered(&mut consumer);
-    // All samples have the key `k`. The test uses several machines so that at least one machine's name, used
-    // as a key, maps to a different partition than `k` does.
+    // All samples have the key `k`, and `aklight forget` must write its record to their partition. Using the machine's
+    // name as the key would be a bug. The test has several machines, so that at least one name maps to a different
+    // partition than `k` and reveals that bug.
     let machines = ["a", "b", "c", "d", "e", "f"];
     let send = |value: &str| {
         for machine in machines {

@@ -135,8 +135,9 @@ fn a_restore_that_cannot_be_leaves_all_as_it_was() {
     assert!(broker.fetched()[0].contains("second"));
     broker.end();
 
-    // The restore must refuse `other/data`, which is given here instead of `other`. Otherwise the records in
-    // `other/data` would be lost, and the restored records would end up in `other/data/data`.
+    // The user mistakenly names the subfolder `other/data` as the target, instead of `other`. The restore must refuse
+    // this. Otherwise the records in `other/data` would be lost, and the restored records would end up in
+    // `other/data/data`.
     fs::write(&file, &whole).expect("written");
     let deeper = dir_flag(&other.join("data"));
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);

@@ -12,7 +12,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns every page with its text.
+/// Returns the path and the text of each Markdown file in the repository's root and in `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
     let markdown = |folder: PathBuf| {
         let entries = fs::read_dir(folder).expect("a folder");
@@ -89,7 +89,8 @@ fn every_command_that_is_shown_is_one() {
             let words = words(command);
             let plain = words.iter().take_while(|word| !word.starts_with('-'));
             let flags = words.iter().filter(|word| word.starts_with("--"));
-            // Subcommands come first, and their arguments after them.
+            // The first words are subcommands, and the rest are arguments. To find the innermost subcommand, `--help`
+            // is run with one more word each time, until it prints nothing.
             let help = plain.clone().scan(Vec::new(), |path: &mut Vec<&str>, word| {
                 path.push(word);
                 let output = Command::new(cargo_bin("aklight")).args(&*path).arg("--help").output();

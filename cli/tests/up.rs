@@ -20,7 +20,7 @@ fn up(port: u16, dir: &Path, more: &[&str]) -> Running {
 
 const ONE: [&str; 1] = ["--brokers=1"];
 
-/// Returns a folder and everything below it.
+/// Returns the paths of a folder and of everything in it, recursively.
 fn everything_in(folder: &Path) -> Vec<PathBuf> {
     let mut found = vec![folder.to_owned()];
     let mut next = 0;

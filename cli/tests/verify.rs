@@ -95,8 +95,7 @@ fn who_is_called_wrongly_says_so_with_exit_code_2() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("holds no log"));
 }
 
-/// Starts a broker, stores the payloads one after another, and stops the broker. Returns its data
-/// folder.
+/// Starts a broker, stores the payloads one after another, and stops the broker. Returns its data folder.
 fn left_behind(payloads: &[&str]) -> tempfile::TempDir {
     let broker = Broker::start();
     for payload in payloads {

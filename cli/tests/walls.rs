@@ -252,7 +252,7 @@ fn rooms_import_one_way() {
         "store" => Some(4),
         "writer" => Some(5),
         "control" | "history" => Some(6),
-        // These modules are for the broker. The rest of the store does not use them.
+        // These modules form the top layer. The crate `broker` uses them, and the rest of the store does not.
         "access" | "node" => Some(7),
         _ => None,
     };

@@ -12,7 +12,7 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The plain number.
+            /// Returns the wrapped integer.
             pub const fn get(self) -> $inner {
                 self.0
             }
@@ -51,10 +51,10 @@ number!(
     Term(u64)
 );
 number!(
-    /// A partition of the log, counted from 0.
+    /// The id of a partition. Ids start at 0.
     PartitionId(u32)
 );
 number!(
-    /// A broker of the cluster, counted from 1.
+    /// The id of a broker in the cluster. Ids start at 1.
     BrokerId(u64)
 );

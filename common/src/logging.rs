@@ -124,9 +124,9 @@ fn one_line(event: &str) -> Cow<'_, str> {
     Cow::Owned(line.chars().map(spelled).collect::<String>() + end)
 }
 
-/// Returns the directives for a level. A plain level applies only to AKLight's own modules. openraft is limited to
-/// errors, because it logs a warning for every failed heartbeat, ten times a second while a broker is unreachable.
-/// AKLight's own modules log an unreachable broker only once.
+/// Converts the log level setting into `tracing` filter directives. A single level such as `debug` applies only to
+/// AKLight's own modules. openraft is limited to errors, because it logs a warning for every failed heartbeat, ten
+/// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once.
 fn directives(wanted: &str) -> String {
     match wanted.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {

@@ -27,7 +27,7 @@ enum Form {
 }
 
 impl Matcher {
-    /// Prepares a pattern.
+    /// Prepares a pattern for fast matching.
     #[must_use]
     pub fn new(pattern: &Pattern) -> Self {
         Self(Form::of(pattern))
@@ -40,7 +40,7 @@ impl Matcher {
         match &self.0 {
             // `#` does not match topics that start with `$`: they are the broker's own.
             Form::All => !name.starts_with(b"$"),
-            // Names differ more often at their ends than at their beginnings, so the ends are compared first.
+            // Topic names often share a prefix, so their last bytes are compared first.
             Form::Name(wanted) => {
                 name.last_chunk::<8>() == wanted.last_chunk() && name == &**wanted
             }

@@ -100,13 +100,14 @@ impl Metric {
         Self::OF_CONTAINERS.into_iter().chain([Self::Cost]).find(|metric| metric.name() == name)
     }
 
-    /// Returns the last level of the metric's topics.
+    /// Returns the metric's name, such as `cpu`. It is the last level of the metric's topic names.
     #[must_use]
     pub const fn name(self) -> &'static str {
         self.about().name
     }
 
-    /// Returns the topic of a machine's own samples. `producer` is the name of the machine's producer.
+    /// Returns the topic of this metric for a whole machine, as opposed to one of its containers. `producer` is the
+    /// name of the machine's producer.
     #[must_use]
     pub fn topic(self, producer: &str) -> String {
         format!("metrics/docker/{producer}/{}", self.name())

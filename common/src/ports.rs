@@ -12,8 +12,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-/// The maximum number of attempts of [`reserve_with`]. One or two attempts are usually enough, because
-/// an attempt fails only if one of the few wanted ports is in use.
+/// The maximum number of attempts of [`reserve_with`]. One or two attempts are usually enough, because an attempt
+/// reserves only a few ports, and fails only if one of them is in use.
 const ATTEMPTS_MAX: usize = 100;
 
 /// Reserves a port of 127.0.0.1 until this process ends, and returns its address. For port 0 the system chooses one.
@@ -23,8 +23,8 @@ const ATTEMPTS_MAX: usize = 100;
 pub fn reserve(port: u16) -> io::Result<SocketAddr> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
-    // `SO_REUSEADDR` is set only after the socket is bound. Otherwise two callers could reserve the same
-    // port.
+    // `SO_REUSEADDR` lets a server bind the reserved port later. The option is set only after `bind`, because otherwise
+    // this `bind` would also succeed on a port that another caller has reserved.
     socket.set_reuse_address(true)?;
     let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
     std::mem::forget(socket);

@@ -6,8 +6,8 @@
 //!
 //! The permissions of a folder itself are changed only if it holds nothing but AKLight's files, because other programs
 //! may need the folder, as with `--offsets-dir /var/lib`. Files and folders of other users are left alone, because this
-//! process may not be allowed to change their permissions. For example, a producer in a container may run as root
-//! without this right, and still be able to write into another user's folder.
+//! process may not be allowed to change their permissions. For example, a producer in a container may run as root and
+//! be able to write into another user's folder, but lack the right to change its permissions.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;
@@ -30,9 +30,9 @@ pub fn keep() {
     umask(Mode::from_bits_truncate(OTHERS));
 }
 
-/// Makes the entries of `folder` inaccessible to other users if `is_ours` accepts their names. If it
-/// accepts all entries, the folder itself is made inaccessible too. An error is only logged, because it
-/// should not prevent the program from starting.
+/// Makes AKLight's entries in `folder` inaccessible to other users. `is_ours` recognizes them by name. If the folder
+/// holds no other entries, the folder itself is made inaccessible too. An error is only logged, because it should not
+/// prevent the program from starting.
 pub fn close(folder: &Path, is_ours: impl Fn(&str) -> bool) {
     match close_ours(folder, is_ours) {
         Ok(()) => {}

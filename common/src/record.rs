@@ -43,12 +43,11 @@ const SPELLS_PRODUCER: u8 = 4;
 const BEGINS_PART: u8 = 8;
 const HAS_EXTRAS: u8 = 16;
 
-/// The minimum size, in bytes, of each part of a batch's body except the last part. Scanning a part of
-/// this size costs little more than one read from the disk. Each part repeats the topic names and
-/// producer ids that it uses. This makes a body at most a tenth longer, unless the names are very long.
-/// In the worst case, the records cycle through sixty names of the maximum length. These names alone
-/// fill a part, so every record contains its name in full, and no space is saved by referring to names
-/// by number.
+/// The body of a large batch is divided into parts. Each part except the last has at least this many bytes. Scanning a
+/// part of this size costs little more than one read from the disk. Each part repeats the topic names and producer ids
+/// that it uses. The repetition makes a body at most a tenth longer, unless the names are very long. In the worst case,
+/// the records cycle through sixty names of the maximum length. These names alone fill a part, so every record contains
+/// its name in full, and no space is saved by referring to names by number.
 pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
@@ -100,16 +99,16 @@ pub struct BodyBuilder {
     bytes: Vec<u8>,
     topics: Names,
     producers: Names,
-    // The position at which the last part begins.
+    // The position in `bytes` at which the last part begins. A long body is split into independently decodable parts.
     part: usize,
     records: u32,
     first_time_us: u64,
     last_time_us: u64,
 }
 
-/// The maximum number of topic names that get an ordinal in one part of a batch's body. An ordinal is a
-/// number that later records use instead of the name. Names beyond this limit are written in full each
-/// time. The same limit applies to producer ids.
+/// To save space, a record can refer to a topic name of an earlier record by a small number (an ordinal). In each part
+/// of a batch's body, at most this many names get an ordinal. Further names are written in full each time. The same
+/// limit applies to producer ids.
 const NAMES_MAX: usize = 64;
 
 impl BodyBuilder {
@@ -265,8 +264,8 @@ impl<'a> Records<'a> {
         Self { stored: StoredRecords::new(bytes, first_time_us) }
     }
 
-    /// Returns the next record, or `Some(Ok(None))` if `wanted` rejects its topic. The names of rejected
-    /// topics are not checked for valid UTF-8. This saves most of the work for a batch with many topics.
+    /// Returns the next record, or `Some(Ok(None))` if `wanted` rejects its topic. The names of rejected topics are not
+    /// checked for valid UTF-8. In a batch with many topics, that check would be most of the work.
     pub fn next_wanted(
         &mut self,
         wanted: impl Fn(&[u8]) -> bool,
@@ -293,8 +292,9 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// The topic names or producer ids that have been written in full to the current part of a batch's body. The index of a
-/// name is its ordinal, by which later records refer to the name.
+/// A list of the names (topics or producer ids) that were written in full to a batch's body. Later records refer to a
+/// name by its index in this list (its ordinal). A long body is divided into parts, and the list is cleared for each
+/// part.
 #[derive(Debug, Default)]
 struct Names {
     // The (start, end) of each name in the body, so that names are not copied.
@@ -303,27 +303,28 @@ struct Names {
     table: Vec<Entry>,
 }
 
-/// An entry of the hash table of names. `mark` is one byte of the name's hash, which is enough to tell nearly all names
-/// apart. `ordinal` is the name's ordinal plus one, or 0 if the entry is free.
+/// An entry in the hash table of the names (topics and producer ids) that a batch already contains. `mark` is one byte
+/// of the name's hash, which is enough to tell nearly all names apart. `ordinal` is one more than the number by which
+/// records refer to the name, or 0 if the entry is free.
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     mark: u8,
     ordinal: u8,
 }
 
-/// The result of a search for a name.
+/// The result of looking up a topic or a producer id among the names already written to the batch.
 #[derive(Debug, Clone, Copy)]
 enum NameSearch {
-    /// The name was written before and has this ordinal.
+    /// The name was already written. The value is its ordinal: the number by which later records refer to the name.
     Known(usize),
-    /// The name is new. Holds its hash if the search computed it.
+    /// The name was not written before. Holds the name's hash if the search computed it.
     New(Option<u64>),
 }
 
-/// The maximum number of names for which a linear search is used instead of the hash table.
+/// Up to this many topic names or producer ids are searched linearly. With more, a hash table is used.
 const COMPARED_MAX: usize = 8;
 
-/// The number of entries in the hash table. It is at least twice the number of names, so that a search ends soon.
+/// The number of slots in the hash table of names. The table is at most half full, which keeps searches short.
 const TABLE_PLACES: usize = 2 * NAMES_MAX;
 
 impl Names {
@@ -352,12 +353,13 @@ impl Names {
             if mark == mark_of(hash) && is_it(&self.places[ordinal]) {
                 return NameSearch::Known(ordinal);
             }
-            // At least half of the entries are free, so the search ends at one of them.
+            // The loop always ends, because at least half of the hash table's entries are free.
             at = (at + 1) % TABLE_PLACES;
         }
     }
 
-    /// Writes the ordinal of a known name, or a new name in full.
+    /// Writes a topic name or a producer id. A name that is already in this list is written as its index in the list
+    /// (its ordinal). Any other name is written in full.
     fn put(&mut self, bytes: &mut Vec<u8>, place: NameSearch, name: &[u8]) {
         let hash = match place {
             NameSearch::Known(ordinal) => return put_varint(bytes, ordinal as u64),
@@ -429,7 +431,8 @@ mod tests {
         builder.push(&record("metrics/docker/web/cpu", b"1", 100));
         let first = builder.len();
         builder.push(&record("metrics/docker/web/cpu", b"2", 105));
-        // One byte each: flags, delta, ordinal, key length, key, payload length, payload.
+        // The second record takes one byte for each of: flags, time difference, reference to the topic, key length,
+        // key, payload length, payload.
         assert_eq!(builder.len() - first, 7);
         let body = builder.finish();
         let read: Vec<_> = body.records().map(|r| r.expect("decodes")).collect();
@@ -470,8 +473,8 @@ mod tests {
     #[test]
     fn what_is_not_wanted_is_passed_over_in_its_place() {
         let mut builder = BodyBuilder::new();
-        // There are more names than the table holds. So some names are written as ordinals, and
-        // others in full each time.
+        // There are more topic names than the batch's table of names holds. So some names are written as their index in
+        // the table, and others in full each time.
         for n in 0..400_u64 {
             builder.push(&Record {
                 once: Some(Once { producer: "p", sequence: n }),
@@ -489,7 +492,7 @@ mod tests {
 
     #[test]
     fn a_part_is_read_without_those_before_it() {
-        // With 3 names, every name gets an ordinal. With 200 names, the table of names overflows.
+        // 3 topic names fit into the batch's table of names. 200 names overflow it.
         for names in [3, 200] {
             let mut builder = BodyBuilder::new();
             for n in 0..1_000_u64 {

@@ -83,7 +83,8 @@ pub fn parse_from<T: Parser>(
         }
     }
     let mut matches = command.try_get_matches_from_mut(args)?;
-    // If a process reads settings more than once, the warnings of the first time are kept.
+    // `SEEN_BY_ALL` holds warnings about secrets on the command line. If a process reads its settings again, `set`
+    // fails and the first warnings are kept.
     let _ = SEEN_BY_ALL.set(secrets_on_command_line(&command, &matches));
     T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
@@ -340,7 +341,8 @@ fn plain(value: &DeValue<'_>) -> Result<Vec<String>, String> {
     }
 }
 
-/// Joins several values with commas, unless the argument takes them one by one.
+/// Returns the values in the form that the flag `arg` expects: separate if the flag is repeated for each value, and
+/// otherwise joined with commas.
 fn as_arg_takes(arg: &Arg, list: Vec<String>) -> Vec<String> {
     let repeated =
         matches!(arg.get_action(), ArgAction::Append) && arg.get_value_delimiter().is_none();
@@ -394,8 +396,8 @@ fn with_defaults(mut command: Command, path: &[String], values: &Values) -> Comm
         .collect();
     for (id, list) in set {
         command = command.mut_arg(id, |arg| {
-            // An argument is a secret if `--help` hides the value of its environment variable. In that case,
-            // `--help` must hide the value from the file too.
+            // An argument is a secret if `--help` hides the value of its environment variable. In that case, `--help`
+            // must also hide the default value, which comes from the settings file.
             let secret = arg.is_hide_env_values_set();
             let hidden = secret || arg.is_hide_default_value_set();
             arg.required(false).hide_default_value(hidden).default_values(list)

@@ -129,10 +129,10 @@ fn is_plain(name: &[u8]) -> bool {
         && together::has_no_pair(name, |before, byte| (before == b'/') & (byte == b'/'))
 }
 
-/// Whether a byte is either forbidden or rare in topics. The rare bytes are allowed: they are `}`, `~`
-/// and all bytes that are not ASCII.
+/// Whether a topic with this byte needs the full check. This is true for forbidden bytes, and for some that are allowed
+/// but rare: `}`, `~` and all bytes that are not ASCII.
 const fn is_rare(byte: u8) -> bool {
-    // The bit in which `+` and `#` differ.
+    // `+` and `#` differ only in this bit. With the bit set, one comparison tests for both.
     const DIFFERENCE: u8 = b'+' ^ b'#';
     (byte < 0x20) | (byte >= b'|') | (byte | DIFFERENCE == b'+' | DIFFERENCE)
 }

@@ -110,7 +110,8 @@ impl<T> TopicTree<T> {
         Some(taken)
     }
 
-    /// Calls `visit` for every topic that the pattern matches, in the order of the levels.
+    /// Calls `visit` for every topic that the pattern matches, sorted by the first level of their names, then by the
+    /// second, and so on.
     pub fn matching<'a>(&'a self, pattern: &Pattern, visit: &mut dyn FnMut(&str, &'a T)) {
         self.matching_some(pattern, None, usize::MAX, visit);
     }
@@ -217,7 +218,8 @@ impl<T> TopicNode<T> {
         ControlFlow::Continue(())
     }
 
-    /// Calls `visit` for this node's topic, unless an earlier walk did.
+    /// Calls `visit` for this node's topic, but only if `from` is empty. A non-empty `from` is the path below this node
+    /// at which an interrupted search resumes. That search has already visited this node.
     fn show<'a>(&'a self, from: &[&str], name: &str, walk: &mut Walk<'_, 'a, T>) {
         if let Some(value) = self.value.as_ref().filter(|_| from.is_empty()) {
             (walk.visit)(name, value);
@@ -237,7 +239,8 @@ impl<T> TopicNode<T> {
     }
 }
 
-/// Runs `act` with `level` added to the path, and removes the level afterwards unless the walk stopped there.
+/// Appends `level` to the topic name `name`, and runs `act`. Then removes the level again, unless `act` returned
+/// `Break`.
 fn within(
     name: &mut String,
     level: &str,
@@ -268,7 +271,7 @@ struct PatternNode<T> {
     below: Option<T>,
     /// The node of the patterns that continue with `+`.
     any: Option<Box<PatternNode<T>>>,
-    /// The nodes of the patterns that continue with a plain level.
+    /// The child nodes, by the name of the pattern's next level. Wildcard levels are not stored here.
     children: BTreeMap<Box<str>, PatternNode<T>>,
 }
 

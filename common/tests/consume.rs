@@ -316,8 +316,8 @@ async fn a_live_subscription_fetches_what_it_missed() {
     assert_eq!(missed[700], "in the other partition");
     broker.append("metrics/a", "pushed again", 0);
     assert_eq!(payloads(&mut live, 1).await, ["pushed again"]);
-    // Most records are fetched before the SUBSCRIBE. Those that were stored in the meantime are
-    // fetched after it.
+    // After reconnecting, the client fetches the missed records before it sends SUBSCRIBE. It then fetches again, to
+    // get any records that were stored between the first fetch and the SUBSCRIBE.
     eventually_async("a FETCH after the second SUBSCRIBE", || {
         let inner = broker.lock();
         let mut kinds = inner.lines.iter().filter_map(|line| line.split('|').next());

@@ -106,9 +106,8 @@ fn after_a_drop_the_same_sequences_come_again_in_order() {
     let events = send_all(&broker, &mut link, 10);
     let again: Vec<u64> =
         broker.lock().seen.iter().filter(|(conn, _)| *conn == 2).map(|(_, s)| *s).collect();
-    // The third record was stored but not answered, so the link normally resends from that record
-    // on. It may start earlier if the connection was reset, because a reset discards answers that
-    // were not read yet.
+    // The third record was stored but not answered, so the client normally resends from that record on. Resending may
+    // start earlier if the connection was reset, because a reset discards answers that were not read yet.
     let first = again.first().copied().expect("something came again");
     assert!(first <= 3, "{again:?}");
     assert_eq!(again, (first..=10).collect::<Vec<_>>());

@@ -94,7 +94,8 @@ fn group_wait(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Reads a path. Docker Compose files may pass an empty path, which `rules_file` ignores.
+/// Parses a path that may be empty, because Docker Compose files may pass an empty value. The method `rules_file`
+/// treats an empty path as no file.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
 fn maybe_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
     Ok(PathBuf::from(text))

@@ -1,12 +1,12 @@
 //! Ensures that only one consumer with a given id is active at a time, even if the consumers run on
 //! different machines.
 //!
-//! Two consumers with the same id would judge the same records and send every alert twice. So they take
-//! turns, and the log decides whose turn it is. A *turn* is a lease record under `consumers/{id}`. Each
-//! turn is stored with PRODUCE_ONCE. Its sequence number is that of the previous turn plus one, and is
-//! also written into the record. If several consumers try to store the same next turn, the broker stores
-//! only the first record and returns its offset to all of them. Each consumer reads the record at that
-//! offset to see whose turn it is. The newest record of the topic is therefore always the valid turn.
+//! Two consumers with the same id would judge the same records (check them against the alert rules) and send every
+//! alert twice. So they take turns, and the broker's log decides whose turn it is. A *turn* is a lease record in the
+//! topic `consumers/{id}`. Each turn is stored with PRODUCE_ONCE. A turn's sequence number is that of the previous turn
+//! plus one, and is also written into the record. If several consumers try to store the same next turn, the broker
+//! stores only the first record and returns its offset to all of them. Each consumer reads the record at that offset to
+//! see whose turn it is. The newest record of the topic is therefore always the valid turn.
 //!
 //! ```text
 //! no turn, or ended ─▶ take the turn ─▶ working: a new turn every RENEW_EVERY
@@ -14,19 +14,18 @@
 //! working, and the next turn is another's ─▶ lost
 //! ```
 //!
-//! Invariant: the active consumer stops judging records [`VALID_FOR`] after it *sent* its newest turn.
-//! Another consumer takes over only [`TAKEN_OVER_AFTER`] after it *saw* that turn. So the first consumer
-//! stops before the second one begins, because `VALID_FOR < TAKEN_OVER_AFTER` and the clocks go on while
-//! a process is stopped. The consumer checks the clock before it judges a record. The guarantee does not
-//! hold if the process is suspended in the few microseconds between that check and the write of its
-//! state file.
+//! Invariant: the active consumer stops judging records [`VALID_FOR`] after it *sent* its newest turn. Another consumer
+//! takes over only [`TAKEN_OVER_AFTER`] after it *saw* that turn. So the first consumer stops before the second one
+//! begins, because `VALID_FOR < TAKEN_OVER_AFTER` and a process's clock keeps running while the process is suspended.
+//! The consumer checks the clock before it judges a record. The guarantee does not hold if the process is suspended in
+//! the few microseconds between that check and the write of its state file.
 //!
 //! Invariant: sequence numbers only grow, and the sequence number of a turn is at most one higher than the offset of
 //! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
 //! sequence number of its own turn. This number is above the sequence numbers of all deleted turns.
 //!
-//! An instance is identified by its state file, not by its process: a process that is restarted with the same file
-//! continues at once. Consumers that keep no state take no turns.
+//! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
+//! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,8 @@ pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The maximum duration of one attempt to become or remain the active consumer.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
 
-/// The maximum number of characters of the consumer's id that become part of its producer's id.
+/// A consumer writes its lease records under a producer id. That id begins with at most this many characters of the
+/// consumer's id.
 const ID_CHARS_MAX: usize = 24;
 
 /// Why an attempt to become or remain the active consumer failed. The attempt is repeated.
@@ -71,10 +71,10 @@ pub enum LeaseError {
     /// The broker refused the record.
     #[error("the broker refused the record of the turn: {0}")]
     Refused(WireError),
-    /// The record that was stored cannot be read back.
+    /// The lease record was stored at this offset, but cannot be read back.
     #[error("the turn at offset {0} cannot be read")]
     Unreadable(Offset),
-    /// The broker answered with an old record, so it is unknown which consumer is active.
+    /// The broker answered with an old lease record, so it is unknown which consumer is active.
     #[error("the broker does not know the newest turn yet")]
     Behind,
     /// No answer came in time.
@@ -82,7 +82,8 @@ pub enum LeaseError {
     Late,
 }
 
-/// A stored record that makes one of several consumers of the same name the active one for some seconds (its turn).
+/// A lease, stored as a record. Of several consumers with the same name, the one that holds the lease is the active
+/// consumer for some seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Turn {
     offset: Offset,
@@ -119,8 +120,8 @@ pub struct Lease {
     seen: Option<(Turn, u64)>,
     /// When this consumer last sent a record to become or remain active, by the monotonic clock.
     sent_ms: Option<u64>,
-    /// The producer that stored this consumer's newest lease record. It already has the next sequence
-    /// number. It is reused, so that all lease records are sent over one connection.
+    /// The client that sent this consumer's newest lease record. The client is reused, because it already knows the
+    /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<Producer>,
     /// The information about this consumer that is included in each of its lease records.
     watching: watch::Receiver<Watching>,
@@ -141,7 +142,8 @@ impl Lease {
     ) -> Result<Self, aklight_common::PatternError> {
         let topic = format!("consumers/{consumer}");
         let head: String = consumer.chars().take(ID_CHARS_MAX).collect();
-        // The hash covers the whole id, so that two long ids with the same beginning do not share one producer id.
+        // Lease records are sent under a producer id that holds only the beginning (`head`) of the consumer's id. A
+        // hash of the whole id is added, so that two consumers whose ids begin alike get different producer ids.
         let hash = crc32c::crc32c(consumer.as_bytes());
         let config = ClientConfig { id: format!("{head}.turns.{hash:08x}"), ..config.clone() };
         let pattern = Pattern::new(&topic)?;
@@ -177,7 +179,7 @@ impl Lease {
     /// Releases the lease, so that another consumer with the same id can take over at once.
     ///
     /// # Errors
-    /// [`LeaseError`]: another consumer then takes over only after [`TAKEN_OVER_AFTER`].
+    /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after [`TAKEN_OVER_AFTER`].
     pub async fn end(&mut self) -> Result<(), LeaseError> {
         if self.sent_ms.take().is_some() {
             self.timed(true).await?;
@@ -222,8 +224,8 @@ impl Lease {
             self.seen = Some((stored, self.clock.monotonic_ms()));
             return Ok(Step::Others);
         }
-        // The broker answered with an older lease record of this consumer. The attempt fails, because another
-        // consumer may have become active since that record was stored.
+        // If the attempts differ, `stored` is an older lease record of this consumer with the same sequence number.
+        // This attempt then fails, because another consumer may have become active since that record was stored.
         if stored.attempt != attempt {
             return Err(LeaseError::Behind);
         }
@@ -234,21 +236,22 @@ impl Lease {
         Ok(Step::Ours { after_another: !ours })
     }
 
-    /// Returns the sequence number for a new lease record if the log contains no earlier one. The number is above the
+    /// Returns the sequence number to start with when the log contains no lease record. The number is above the
     /// sequence numbers of all lease records that were deleted from the log.
     async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
         let partitions = client.cluster().await?.partitions;
         let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // Only the start offset of the partition that holds the lease records is used. Another partition may start at
-        // a much higher offset. If the sequence numbers began there, later lease records with normal numbers would be
-        // refused as too old.
+        // The sequence number comes from the start offset of `own`, the partition that holds the lease records. Another
+        // partition may start at a much higher offset. After so high a sequence number, the broker would refuse lease
+        // records with normal numbers as too old.
         let own = Partitioner::new(count).route(self.topic.as_bytes());
         let own = partitions.iter().find(|partition| partition.id == own);
         Ok(own.map_or(0, |partition| partition.start.0) + 1)
     }
 
-    /// Tries to store a lease record that makes this consumer the active one. Returns the record that the
-    /// broker has stored, which belongs to another consumer if that consumer was faster.
+    /// Tries to store a lease record that makes this consumer the active one. Returns the record that the broker has
+    /// stored under `sequence`. If another consumer used this sequence number first, the result is that consumer's
+    /// record.
     async fn store(
         &mut self,
         client: &mut Client,
@@ -276,8 +279,8 @@ impl Lease {
         let producer = kept.unwrap_or_else(open);
         let sent = producer.send(&self.topic, self.topic.as_bytes(), payload.as_bytes()).await;
         let stored = sent.map_err(LeaseError::Refused)?;
-        // The producer is kept only after the broker has answered it. A producer that still waits for an answer could
-        // store its record later, when this consumer no longer expects it.
+        // The producer is kept for reuse only after the broker has answered. Otherwise it could send an unanswered
+        // lease record again later, when this consumer no longer expects the record to be stored.
         self.producer = Some(producer);
         self.read(client, stored.partition, stored.offset).await
     }
@@ -289,8 +292,8 @@ impl Lease {
         offset: Offset,
     ) -> Result<Turn, LeaseError> {
         let (pattern, partition) = (self.pattern.clone(), Some(partition));
-        // The read waits for the record, because this broker may receive it slightly later than the broker that
-        // stored it.
+        // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
+        // yet.
         let wait_ms = 2_000;
         let request = FetchRequest { pattern, offset, partition, max: 1, wait_ms };
         let fetched = client.fetch(&request).await?;
@@ -300,8 +303,8 @@ impl Lease {
     }
 }
 
-/// Parses a lease record, which is stored under `consumers/{id}`. A record that names no instance is
-/// treated as a released lease, so any consumer may take over.
+/// Parses a lease record, which is stored under `consumers/{id}`. A record that names no consumer process (`instance`)
+/// is treated as a released lease, so any consumer may take over.
 fn turn(offset: Offset, payload: &[u8]) -> Turn {
     let record: Value = serde_json::from_slice(payload).unwrap_or_default();
     let instance = record["instance"].as_str().unwrap_or_default().to_owned();
@@ -361,8 +364,8 @@ pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: onesh
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // A lease record also lists the mutes and the rules that users added. If users change these, the lease is
-            // renewed at once, so that the web page soon shows the change.
+            // Each lease record includes `watching`, which lists this consumer's rules and mutes, among other things.
+            // If `watching` changes, the lease is renewed at once, so that the web page soon shows the change.
             Ok(()) = lease.watching.changed(), if wait == RENEW_EVERY => {}
             _ = &mut stop => break,
         }

@@ -28,7 +28,7 @@ pub enum LoadError {
         /// The file.
         path: PathBuf,
     },
-    /// The file has mistakes.
+    /// The rules file has mistakes.
     #[error("{0}")]
     Mistakes(Mistakes),
 }

@@ -17,8 +17,8 @@ use crate::rules::names::{Names, Told};
 use crate::rules::{About, Audience, Book, Quiet, Rules, Verdict, labels};
 use crate::sample::Sample;
 
-/// The step, in milliseconds, by which the simulated clock advances between two records. The step is
-/// larger if the records are far apart.
+/// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
+/// records are far apart.
 const STEP_MS: u64 = 1_000;
 
 /// The maximum number of steps in which the simulated clock advances between two records. This limit
@@ -190,8 +190,8 @@ mod tests {
             [
                 (Kind::Fired, "label-memory", 2),
                 (Kind::Fired, "producer-silent", 184),
-                // The alert about memory ends when samples are missing, because it is not known
-                // whether the memory is still in use.
+                // The alert about memory ends when samples are missing, because it is then unknown whether the memory
+                // use is still high.
                 (Kind::Resolved, "label-memory", 184),
                 (Kind::Resolved, "producer-silent", 305),
             ]

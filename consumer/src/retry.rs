@@ -27,8 +27,8 @@ use crate::notify::figures::moment;
 use crate::notify::sender::{Event, Order, Patience, Sender};
 use crate::rules::{Channel, Kind};
 
-/// Returns the timeouts and limits for sending from the command line. They allow only a few attempts and
-/// one check of the result, because a user waits at the terminal.
+/// Returns the timeouts and limits for messages that are sent from the command line. They allow only a few attempts and
+/// one check of the delivery status, because a user waits at the terminal.
 fn patience() -> Patience {
     Patience {
         age_max: Duration::from_secs(10),
@@ -72,7 +72,7 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
 /// The result of a test message.
 #[derive(Debug)]
 pub struct TestResult {
-    /// The channel.
+    /// The notification channel that was tested, such as e-mail.
     pub channel: Channel,
     /// The recipient.
     pub to: String,
@@ -139,9 +139,9 @@ async fn send(
     Ok(trouble)
 }
 
-/// Removes outdated alerts from the undelivered messages `letters`, and returns the messages that still
-/// contain an alert. An alert is outdated if its state in the message differs from its state in the
-/// consumer's state file. If a consumer has no state file, all its messages are returned.
+/// Removes outdated alerts from the undelivered messages `letters`, and returns the messages that still contain an
+/// alert. Each alert is compared with the state file of the consumer that created the message. The alert is outdated if
+/// its state (firing or resolved) has changed. If that consumer has no state file, the message is returned unchanged.
 fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     let mut memories: BTreeMap<String, Option<Memory>> = BTreeMap::new();
     let mut left = Vec::new();
@@ -182,8 +182,8 @@ pub async fn send_again(
     clock: SharedClock,
 ) -> anyhow::Result<usize> {
     let mut failed = 0;
-    // Each message is sent under the name of its own consumer, one message at a time. Messages of several consumers may
-    // have the same number, and only the consumer's name distinguishes them.
+    // The undelivered messages (`letters`) are sent one at a time, each under the name of the consumer that created it.
+    // Messages of different consumers may have the same id, so only that name distinguishes them.
     for letter in letters {
         let to = letter.notice.destination.shown();
         let shown = what(&letter.notice.alert);

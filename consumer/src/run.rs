@@ -1,8 +1,8 @@
 //! Runs a consumer: handles signals, time, the connections to brokers and the tasks that send messages.
 //!
 //! Of several consumers of the same name, only one is active and subscribes (see [`crate::lease`]). While a consumer
-//! does not know whether it is still the active one, it processes no more records (`turns`). Consumers that keep no
-//! state are always active.
+//! does not know whether it is still the active one, it processes no more records (see module `turns`). Consumers that
+//! keep no state are always active.
 //!
 //! The tokio runtime has two workers, because the consumer's main loop may block on a disk or a stopped terminal, and
 //! alerts must still be sent meanwhile.
@@ -46,9 +46,9 @@ use turns::{Turn, turned};
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
-/// The number of ticks between two writes of the state file while there is nothing to send. After a
-/// crash, the records since the last write are processed again. That is the cheaper choice: judging five
-/// seconds of samples costs less than writing the file and sending the acknowledgement to the brokers.
+/// The number of ticks between two writes of the state file while there is nothing to send. After a crash, the records
+/// since the last write (five seconds at most) are processed again. Processing them again costs less than frequent
+/// writes would, because each write also causes an acknowledgement to be sent to the brokers.
 const TICKS_PER_WRITE: u32 = 10;
 /// The maximum number of waiting records that are processed before a new alert is written to the state
 /// file. Alerts that these records cause can then share the same write. Processing this many records
@@ -62,7 +62,7 @@ const CLOSE_GRACE: Duration = Duration::from_secs(4);
 /// Runs a consumer until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// The reason why the consumer cannot start or continue, with what to do about it.
+/// When the consumer cannot start or continue. The error gives the reason and says what to do.
 pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     let setup = Setup::resolve(args)?;
     private::keep();
@@ -196,13 +196,13 @@ struct Shell {
     /// How many times this consumer has taken over from another consumer with the same id.
     others: u32,
     said_waiting: bool,
-    /// The last summary that was logged of what this consumer watches, and how long after the consumer's
-    /// start it was logged.
+    /// The last logged summary of what the consumer watches, and how long the consumer had been running at that time.
     said_watching: Option<(Watching, Duration)>,
-    /// Whether records are processed at present: see `holds`.
+    /// Whether this consumer processes records now. This requires that it is the active one among the consumers with
+    /// its id, and that not too many of its alert records are waiting for a broker (see `holds`).
     holding: bool,
     events: mpsc::Receiver<Event>,
-    /// Keeps the channel `events` open if no other task can send to it.
+    /// An unused sender. It keeps the channel `events` open even if no task holds a sender.
     _events_in: mpsc::Sender<Event>,
     announced: mpsc::Receiver<u64>,
     ticks: u32,
@@ -239,8 +239,8 @@ impl Shell {
         Ok(code)
     }
 
-    /// Processes the events that have already arrived, up to a limit. So when a thousand topics fire at
-    /// once, their alerts share a few writes of the state file instead of needing one write each.
+    /// Processes the events that have already arrived, up to a limit. If a thousand alerts fire at once, the state file
+    /// is then written only a few times, and not once for each alert.
     async fn take_waiting(&mut self) -> anyhow::Result<()> {
         for _ in 0..BATCH_MAX {
             if !self.holds() {
@@ -255,9 +255,10 @@ impl Shell {
         Ok(())
     }
 
-    /// Processes an event of the subscription if the consumer may process records now (see `holds`).
-    /// Otherwise keeps the event for later. The caller already checked `holds` before it waited for the
-    /// event. The check is repeated because the process may have been suspended for a long time since then.
+    /// Processes an event of the subscription, or keeps it for later if `holds` is false. `holds` is true if this is
+    /// the active consumer and not too many of its own records wait to be stored at the broker. The caller already
+    /// checked `holds` before it waited for the event. The check is repeated because the process may since have been
+    /// suspended for so long that another consumer took over.
     async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
         if self.holds() {
             return self.on_subscription(event).await;
@@ -295,9 +296,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Prepares to read the records that were stored while this consumer was not connected. The broker may
-    /// start at an offset that this consumer has already processed. This has two possible causes: the broker
-    /// did not receive the acknowledgement in time, or the broker's log was replaced by another log.
+    /// Prepares to read the records that were stored while this consumer was not connected. The broker may start at an
+    /// offset that this consumer has already processed. In that case, either the broker did not receive the consumer's
+    /// acknowledgement in time, or the broker's log was replaced by another log.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let ends = self.ends().await;
         self.engine.read_backlog(&ends);
@@ -407,7 +408,7 @@ impl Shell {
 
     async fn end(mut self, mut senders: JoinSet<()>) {
         self.commit();
-        // Messages and records that are being sent now may still succeed.
+        // Wait for the messages and records that are being sent, because they may still be delivered.
         self.drain_events().await;
         senders.abort_all();
         self.commit();
@@ -416,8 +417,8 @@ impl Shell {
                 Some(subscription) => subscription.close().await,
                 None => true,
             };
-            // The lease is released only after the broker has confirmed the last acknowledgement, so that the next
-            // active consumer begins after the acknowledged records.
+            // The lease (`turn`) is released only after the broker has confirmed the last acknowledgement, so that the
+            // next active consumer begins after the acknowledged records.
             if let Some(Turn { stop, keeper, .. }) = self.turn.take() {
                 let _ = stop.send(());
                 let _ = keeper.await;
@@ -431,8 +432,8 @@ impl Shell {
         self.engine.say_totals();
     }
 
-    /// Processes the results of messages and records that are being sent, until none are left or `ANSWERS_GRACE` has
-    /// passed.
+    /// Waits for the results of the messages and records that are still being sent, and processes them. Stops waiting
+    /// after `ANSWERS_GRACE`.
     async fn drain_events(&mut self) {
         let deadline = tokio::time::sleep(ANSWERS_GRACE);
         tokio::pin!(deadline);
@@ -449,8 +450,8 @@ impl Shell {
     }
 }
 
-/// Returns the next event of the subscription, beginning with the one that was held back. Waits forever if there is no
-/// subscription yet.
+/// Returns the event in `held` if there is one, and otherwise the next event of the subscription. Waits forever if
+/// there is no subscription yet.
 async fn next(
     held: &mut Option<SubscriptionEvent>,
     subscription: &mut Option<Subscription>,

@@ -16,12 +16,14 @@ pub(crate) enum TakeoverError {
     Pattern(#[from] PatternError),
 }
 
-/// The pattern of the containers' `state` topics. They are needed because a container's label can define
-/// an alert that fires when the container's `state` topic receives no samples.
+/// The pattern of the containers' `state` topics. A container's label can define an alert that fires when the
+/// container's `state` topic receives no samples. To check such alerts, a consumer that takes over from another one
+/// reads the newest record of each `state` topic.
 const STATES: &str = "metrics/docker/+/+/state";
 
-/// Reads the records that another consumer named `consumer` has stored. `awaited` matches the topics whose missing
-/// samples cause an alert. `followed` matches the topics that this consumer receives.
+/// Reads the records that this consumer needs to take over from an earlier one with the same name (`consumer`).
+/// `awaited` matches the topics that are checked for missing samples. `followed` matches the topics that this consumer
+/// receives.
 pub(crate) async fn read(
     config: &ClientConfig,
     consumer: &str,

@@ -21,13 +21,13 @@ pub const NAMES_MAX: usize = 100;
 pub struct Watching {
     /// The number of machines whose samples are judged.
     pub machines: usize,
-    /// The number of containers whose samples are judged.
+    /// The number of containers whose samples are checked against rules.
     pub containers: usize,
     /// The number of rules in force.
     pub rules: usize,
     /// The names of the rules, at most `NAMES_MAX`.
     pub rule_names: Vec<String>,
-    /// The rules that people added.
+    /// The rules that users added on the web page.
     pub added: Vec<Added>,
     /// The channels that are set up.
     pub channels: Vec<Channel>,
@@ -62,7 +62,7 @@ impl fmt::Display for Watching {
     }
 }
 
-/// A mute, with the field names that records of `actions/alerts` use.
+/// A user's request to mute alerts. The field names are the same as in the records of the topic `actions/alerts`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Muted {
     rule: String,
@@ -72,7 +72,8 @@ pub struct Muted {
     reason: String,
 }
 
-/// Converts mutes to the form in which a consumer reports them.
+/// Converts mutes (orders to suppress notifications) for the consumer's status report. If there are more than
+/// `MUTES_MAX`, those that end last are kept.
 #[must_use]
 pub fn muted(mutes: &[Mute]) -> Vec<Muted> {
     let mut mutes: Vec<_> = mutes.iter().collect();

@@ -251,7 +251,7 @@ fn what_was_written_and_not_told_is_told_by_the_next_run() {
     first.sample(CPU, 0, 0, 90.0);
     first.engine.commit(NOW_MS);
     let order = first.rung().remove(0);
-    // The content of the state file when the process was killed.
+    // Builds the content that the state file would have had when the consumer was killed.
     memory.notify(Notice::new(0, Destination::Console, order.notice.alert.clone()));
     memory.notify(order.notice.clone());
     memory
@@ -430,8 +430,8 @@ fn who_takes_over_misses_what_the_other_one_had_heard_of() {
     assert_eq!(missed, [Some("metrics/docker/host2/cpu"), Some("metrics/docker/host2/web/state")]);
 }
 
-/// Returns whether a consumer that takes over from `first` sends a message at the time `later`. All
-/// messages that `first` sent were delivered.
+/// Lets a second consumer take over from `first`, and gives it a high sample at the time `later`. Returns whether it
+/// then sends a message. All messages that `first` sent were delivered.
 fn rings_after_a_takeover(first: &mut Stage, rules: &str, later: u64) -> bool {
     let folder = tempfile::tempdir().expect("a folder");
     let mut second = Stage::by(folder.path(), rules, 0);
@@ -471,8 +471,8 @@ fn who_takes_over_tells_what_was_withheld_and_only_that() {
     assert!(!rings_after_a_takeover(&mut stage, RULES, later), "already sent");
 }
 
-/// Returns what a consumer has stored at the broker since the last call: the newest record of each
-/// alert, and all records about messages. Another consumer takes over with these records.
+/// Returns what a consumer has stored at the broker since the last call: the newest record of each alert, and all
+/// records about message deliveries. A consumer that takes over builds its state from these records.
 fn left(stage: &mut Stage) -> Left {
     let mut left = Left::default();
     for announcement in std::iter::from_fn(|| stage.announcements.try_recv().ok()) {
@@ -499,7 +499,7 @@ fn who_takes_over_tells_what_was_never_said_to_be_sent() {
     first.engine.commit(NOW_MS + 5_000);
     let lost = first.rung();
     let (telephone, mail) = (&lost[0].notice, &lost[1].notice);
-    // The e-mail was sent, and the first of the two alerts has ended meanwhile.
+    // The e-mail about the two alerts is sent, and then the first alert ends.
     first.engine.on_event(Event::Delivered { id: mail.id, arrived: false }, NOW_MS);
     first.sample_at(CPU, 2, NOW_MS + 6_000, 10.0);
     first.engine.commit(NOW_MS + 6_000);
@@ -586,7 +586,7 @@ fn who_comes_back_tells_nothing_that_another_told() {
     first.engine.commit(NOW_MS);
     assert_eq!(first.rung().len(), 2);
     let mut left = left(&mut first);
-    // Only the first consumer knows of the second alert, because its records were not stored.
+    // The records about the second alert do not reach the broker, so only the first consumer knows of that alert.
     left.alerts.pop();
     left.deliveries.pop();
     drop(first);
@@ -618,9 +618,8 @@ fn who_comes_back_tells_nothing_that_another_told() {
     back.engine.begin(NOW_MS + 60_000);
     back.engine.commit(NOW_MS + 60_000);
     assert_eq!(back.rung().len(), 0);
-    // The first consumer now sends the records that waited in its state file. They keep their
-    // sequence numbers, but their content is updated to the current state of the alerts and
-    // e-mails.
+    // The first consumer, restarted as `back`, now sends the broker the records that waited in its state file. They
+    // keep their sequence numbers, but their content is updated to the current state of the alerts and e-mails.
     assert_eq!(back.recorded(""), ["sent", "ok", "failed", "ok"]);
 }
 
@@ -664,9 +663,8 @@ fn who_takes_over_tells_what_was_on_its_way_by_the_fallback() {
     assert_eq!(rung[0].notice.destination, anna());
 }
 
-/// A consumer dies while a message cannot be delivered. The fallback channel has already delivered
-/// the alert. The consumer that takes over keeps trying to send the message, and does not use the
-/// fallback channel again.
+/// A consumer dies while it is retrying a message. A fallback channel has already reported the message's alert. The
+/// consumer that takes over keeps trying to send the message, and does not use the fallback channel again.
 #[test]
 fn who_takes_over_tries_on_what_was_delayed_and_tells_no_fallback_again() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
@@ -790,8 +788,8 @@ fn an_alert_goes_on_under_a_containers_new_name_and_nobody_is_told() {
         stage.records("alerts/");
         for (n, (topic, payload)) in (0..).zip(told) {
             stage.payload(topic, 4 + 2 * n, payload.as_bytes());
-            // If the record under the new name arrives first, a sample from before the renaming may
-            // still arrive under the old name.
+            // Renaming a container produces two `info` records (`told`), one under each name. If the record under the
+            // new name arrives first, an earlier sample may still follow under the old name (`WEB`).
             let is_late = told[0] == &first && n == 0;
             stage.sample(if is_late { WEB } else { SHOP }, 5 + 2 * n, 0, 99.0);
         }
@@ -804,16 +802,15 @@ fn an_alert_goes_on_under_a_containers_new_name_and_nobody_is_told() {
         assert_eq!((&goes_on["state"], &goes_on["told"]), (&"firing".into(), &true.into()));
         assert_eq!(goes_on["acknowledged_by"], "anna");
         assert_eq!(stage.printed().lines().count(), 1, "{}", stage.printed());
-        // People are told of the end of the renamed container's alert, like that of any other
-        // alert.
+        // When the renamed container's alert ends, people are notified as for any other alert.
         stage.sample(SHOP, 30, 0, 5.0);
         stage.engine.commit(NOW_MS);
         assert_eq!(stage.deliver(NOW_MS), 2);
     }
 }
 
-/// A container may have no limits of its own, but labels that set the severity and the channel of
-/// its alerts.
+/// In this test, a container's labels set the severity and the notification channel, but no alert threshold. These
+/// settings must apply to the alerts that the rules file raises for the container.
 #[test]
 fn labels_of_severity_and_channels_count_for_the_general_rules_too() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -845,8 +842,8 @@ fn labels_of_severity_and_channels_count_for_the_general_rules_too() {
         (topic("other"), "info", Channel::Email),
     ];
     assert_eq!(told, expect);
-    // The labels are removed while the alert fires. It remains the same alert, and its end is sent
-    // by all channels of the rule.
+    // The container's labels are removed while its alert fires. The alert continues. When it is resolved, all channels
+    // of the rule report that.
     stage.payload("info/docker/p/web", 6, info("").as_bytes());
     stage.sample(WEB, 7, 0, 10.0);
     stage.engine.commit(NOW_MS);
@@ -864,8 +861,8 @@ fn a_label_that_says_off_silences_the_general_rule_and_a_wrong_one_leaves_it() {
     stage.engine.commit(NOW_MS);
     let topics: Vec<_> = stage.rung().into_iter().map(|o| o.notice.alert.topic).collect();
     assert_eq!(topics, ["metrics/docker/p/db/memory"; 2]);
-    // The label that switched off the memory rule of the rules file is removed. That rule applies
-    // again, and the value is beyond its limit.
+    // The new `info` record lacks the label that had switched off the memory rule for this container. So the rule
+    // applies again, and the sample of 99 makes it fire.
     stage.payload("info/docker/p/web", 4, info("").as_bytes());
     stage.sample(WEB, 5, 0, 99.0);
     stage.engine.commit(NOW_MS);
@@ -1015,15 +1012,15 @@ fn what_fires_together_is_one_message_and_the_console_waits_for_nothing() {
     assert!(stage.rung().is_empty(), "the messages wait for further alerts");
     stage.engine.commit(NOW_MS + 4_999);
     assert!(stage.rung().is_empty());
-    // The consumer is killed while messages wait for further alerts. They are not lost, and are
-    // sent when they are due.
+    // The consumer is killed while it holds messages back in order to group more alerts into them. The messages are not
+    // lost, and are sent when they are due.
     drop(stage);
     let mut stage = Stage::by(folder.path(), GENERAL, 5_000);
     assert!(stage.rung().is_empty(), "the messages are not due yet");
     stage.engine.commit(NOW_MS + 5_000);
     let rung = stage.rung();
     let counts: Vec<_> = rung.iter().map(|order| order.notice.alerts().count()).collect();
-    // A message holds at most 50 alerts. There are two channels, WhatsApp and e-mail.
+    // A message holds at most 50 alerts, so the 60 alerts need two messages. Both are sent by WhatsApp and by e-mail.
     assert_eq!(counts, [50, 50, 10, 10]);
     assert_eq!(stage.recorded("deliveries/c1/email"), ["queued", "queued"], "one per message");
 }
@@ -1367,7 +1364,7 @@ fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
     let telephone = rung[0].notice.id;
     assert_eq!(rung[0].notice.destination.channel(), Channel::WhatsApp);
     stage.engine.on_event(Event::Delivered { id: telephone, arrived: true }, NOW_MS);
-    // After a restart, the consumer still knows that the fallback channel reported the alert.
+    // After a restart, the consumer still knows that WhatsApp reported the alert in place of the delayed e-mail.
     stage.engine.commit(NOW_MS + 2);
     let records = stage.records("deliveries/c1/email");
     drop(stage);
@@ -1467,8 +1464,9 @@ fn by_telephone(rung: &[Order]) -> Vec<Kind> {
     telephone.flat_map(|order| order.notice.alerts()).map(|alert| alert.kind).collect()
 }
 
-/// An alert ends and fires again while it is muted, so nobody is told of that end. When the alert
-/// ends a second time, people are told, and the fallback channel must report this end too.
+/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. The alert is then muted, ends
+/// and fires again, and nobody is notified. After the mute is removed, the alert ends again. The fallback channel must
+/// report this end.
 #[test]
 fn who_was_told_instead_is_told_the_end_that_is_told_at_all() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1669,8 +1667,8 @@ fn a_label_that_asks_for_silence_counts_it_from_when_the_container_was_heard() {
     assert!(stage.printed().contains("sent nothing for 5 s"), "{}", stage.printed());
 }
 
-/// A rule is removed, and the consumer rereads its rules or is restarted. All alerts of the rule
-/// end. But people are not notified, because the problem itself may still exist.
+/// A rule is removed, and the consumer rereads its rules or is restarted. All alerts of the rule end. People are not
+/// told that the alerts have ended, because the problem itself may still exist.
 #[test]
 fn an_alert_whose_rule_is_gone_ends_without_a_word() {
     for restarted in [false, true] {
@@ -1851,8 +1849,8 @@ fn what_nobody_wants_to_hear_any_more_is_not_sent() {
     );
     let ack = r##"{"action":"acknowledge","rule":"+","match":"#","by":"anna"}"##.to_owned();
     let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{BY_MAIL}");
-    // Each case has a name, a user's action, the rules in force after the action, and the expected
-    // messages. These messages are sent a minute later, when the value is still beyond the limit.
+    // `rules` are the rules in force after the user's `action`. `later` lists the messages that are expected a minute
+    // later, when a new sample is still beyond the limit.
     for (what, action, rules, later) in [
         ("muted", Some(mute), BY_MAIL, vec![Kind::Fired]),
         ("acknowledged", Some(ack), BY_MAIL, vec![]),
@@ -2033,9 +2031,9 @@ fire = "> 80"
     send(&mut stage, parts, 0, 95.0);
     send(&mut stage, others, 0, 95.0);
     assert_eq!(stage.deliver(NOW_MS), 8);
-    // No samples arrive for a minute. When samples resume, other topics of the same container and
-    // the same disk receive theirs first. The consumer must not conclude from this that the
-    // container or the file system has stopped.
+    // No samples arrive for a minute. Then the topics in `goes_on` resume first. The topics in `parts` (a container's
+    // memory and a file system), whose alerts are firing, resume a second later. The consumer must not conclude from
+    // this delay that their samples have stopped.
     for second in [60, 61] {
         send(&mut stage, goes_on, second, 0.0);
     }

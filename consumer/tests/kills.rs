@@ -29,7 +29,7 @@ clear = "< 70"
 /// can be killed before the answer.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// How often a test run kills the consumer.
+/// How many times a test run kills the consumer.
 const ROUNDS: u64 = 30;
 
 /// Returns the seed of the random numbers, which the test prints. To repeat a run, set KILLS_SEED
@@ -47,9 +47,9 @@ fn draw(state: &mut u64) -> u64 {
     *state
 }
 
-/// Returns whether the WhatsApp message `body` reports a certain change of an alert about
-/// `machine`. A message with a single alert must contain `mark`. A message with several alerts must
-/// have a line that starts with `word`.
+/// Returns whether the WhatsApp message `body` reports that an alert about `machine` fired or ended. The expected
+/// change is given in two forms: a message with a single alert must contain `mark`, and a message with several alerts
+/// must have a line that starts with `word` (such as `FIRING`).
 fn says(body: &str, mark: &str, word: &str, machine: &str) -> bool {
     let alone = body.contains(mark) && !body.contains(" alerts\n") && body.contains(machine);
     alone || body.lines().any(|line| line.starts_with(word) && line.contains(machine))
@@ -311,7 +311,7 @@ async fn lose_a_machine(group_wait: &str) {
     if is_lost {
         return;
     }
-    // The first consumer is started again with its state file, in which the message still waits.
+    // The first consumer is started again with its old state file, which still lists the alert's message as unsent.
     let first = scene.start(&scene.here);
     until("the first waits", || first.log().contains("waiting for its end")).await;
     second.killed();

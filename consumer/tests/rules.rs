@@ -49,9 +49,9 @@ fn ms(text: &str) -> u64 {
     u64::try_from(humantime::parse_duration(text).expect(text).as_millis()).expect("short")
 }
 
-/// Plays a script whose lines are `time | event | change`. An event is `tick` (only time has
-/// passed), or a sample such as `81`, `81 @3m` (measured 3 minutes ago), `81 @-3m` (its time is 3
-/// minutes ahead) or `late 81 @3m`. If the sample is a word, it is the value of the field `health`.
+/// Runs a test script whose lines are `time | event | expected change of the alert`. An event is `tick` (only time has
+/// passed), or a sample such as `81`, `81 @3m` (measured 3 minutes ago), `81 @-3m` (its time is 3 minutes ahead) or
+/// `late 81 @3m` (the payload has `"late":true`). If the sample is a word, it is the value of the field `health`.
 fn story(conditions: &str, script: &str) {
     story_of(1_000, conditions, script);
 }
@@ -170,8 +170,8 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // The last failure is at minute 600. The alert ends at minute 717, because the rule now
-    // requires nearly two hours without a failure.
+    // The alert fires again 58 minutes after it was resolved. It then stays firing until there has been no failure for
+    // twice that time (116 minutes). The last failure is over at minute 601, so the alert ends at minute 717.
     let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
     assert_eq!(told, expect);
 }
@@ -361,8 +361,8 @@ fn a_yes_or_no_is_a_boolean_or_a_number() {
     }
 }
 
-/// A container fails and starts again every 20 seconds for five minutes. This is one alert with one
-/// end.
+/// A container fails and starts again every 20 seconds for five minutes. The alert must fire only once and end only
+/// once.
 #[test]
 fn a_flapping_container_rings_once() {
     let rule = rule("fire = \"== 1\"\nclear = \"== 0\"\nclear_for = \"1m\"");
@@ -591,7 +591,8 @@ enabled = false
     assert_eq!(disk.pattern.to_string(), "metrics/docker/+/disk");
 }
 
-/// The rules of the demonstration replace built-in ones, so that no problem is reported twice.
+/// Each rule in `config/demo.toml` has the name of a built-in rule and therefore replaces it. Otherwise both rules
+/// would report the same problem.
 #[test]
 fn every_rule_of_the_demonstration_has_the_name_of_a_built_in_one() {
     let text = include_str!("../../config/demo.toml");

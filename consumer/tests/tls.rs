@@ -134,7 +134,7 @@ async fn authorities_that_cannot_be_read_are_named_at_the_start() {
     }
 }
 
-/// Starts a webhook with TLS. Returns its address and the number of POSTs that it has accepted.
+/// Starts a webhook with TLS. Returns its address and a counter of the POSTs that it accepts.
 fn hook(config: Arc<ServerConfig>) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");

@@ -122,7 +122,7 @@ fn a_working_day_tells_exactly_what_needs_somebody() {
             }
         }
     }
-    // The backup, the upgrade and the deployment cause no messages.
+    // The simulated day includes a backup, an upgrade and a deployment. These must cause no messages.
     assert_eq!(
         told,
         [

@@ -55,12 +55,12 @@ pub(crate) fn assemble(
     let size = open.summary().size;
     let is_dirty = synced < size;
     if report.lost_end.is_none() && end > hint.acknowledged {
-        // The file `committed` records the last acknowledged entry. It is synced only from time to time, so it
-        // may be out of date. It is now set to the last entry that recovery found, so that a later loss of any
-        // of these entries is detected.
+        // `hint` is the content of the file `committed`, which records the last acknowledged entry. The file is synced
+        // only from time to time, so it may be out of date. Update it to the last entry that recovery found (`end`), so
+        // that a later loss of any recovered entry is detected.
         hint.acknowledged = end;
-        // The file `committed` records where the log ends. It is synced here only if the recovered entries are
-        // already synced. Otherwise its sync can wait too.
+        // `hint_slots` writes the file `committed`. The file must not reach the disk before the entries that it names,
+        // so it is not synced while the log has unsynced entries (`is_dirty`).
         let noted = hint_slots.write(&hint.encode());
         let noted = noted.and_then(|()| if is_dirty { Ok(()) } else { hint_slots.sync() });
         if let Err(error) = noted {

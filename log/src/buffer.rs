@@ -1,11 +1,11 @@
 //! Buffers into which segments are read. They are reused, and aligned so that copying into them is fast.
 //!
-//! The buffers avoid two costs, each of which is higher than that of the read itself. First, the system
-//! gives new memory to a process page by page and fills each page with zeros. So a few buffers are kept
-//! and shared by all logs of the process. Second, on some processors a copy of a few KiB runs at a fifth
-//! of its normal speed if the destination's offset within its page is slightly higher than the source's.
-//! A large `Vec` begins at such an offset. So a buffer is aligned like the file: each byte has the same
-//! offset within its memory page as within its file page.
+//! The buffers avoid two costs, each of which is higher than that of the read itself. First, the system gives new
+//! memory to a process page by page and fills each page with zeros. So a few buffers are kept and shared by all logs of
+//! the process. Second, on some processors a copy of a few KiB runs at a fifth of its normal speed if the destination's
+//! offset within its page is slightly higher than the source's. A large `Vec` happens to begin at such an unfavourable
+//! offset. To avoid this, a buffer is aligned like the file: each byte has the same offset within its memory page as
+//! within its file page.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,7 +31,8 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// Returns a buffer for `len` bytes that begin at `position` in their file.
+    /// Returns a buffer for reading `len` bytes from a file at `position`. For speed, the bytes begin at the same
+    /// offset within a page in memory as in the file.
     pub(crate) fn new(position: u64, len: usize) -> Self {
         let spare = if len <= BUFFER_BYTES { SPARE.lock().pop() } else { None };
         let new = || vec![0; len.max(BUFFER_BYTES) + 2 * PAGE_BYTES];
@@ -43,7 +44,8 @@ impl Buffer {
         Self { memory, start: page + (position % PAGE_BYTES as u64) as usize, len }
     }
 
-    /// Returns the first `len` bytes for sharing. The buffer is free again when the last reference to them is dropped.
+    /// Returns the first `len` bytes as `Bytes`, without copying. The buffer is released when the last clone is
+    /// dropped.
     pub(crate) fn share(mut self, len: usize) -> Bytes {
         self.len = len.min(self.len);
         Bytes::from_owner(self)

@@ -32,15 +32,16 @@ use crate::segment::Segment;
 use crate::state::Shared;
 use crate::writer::Op;
 
-/// The number of bytes that stay free for votes and checkpoints while a segment is compressed.
+/// The disk space in bytes that the compression of a segment must leave free, so that Raft votes and checkpoints can
+/// still be written.
 const CHECKPOINT_BYTES: u64 = 1 << 20;
 
 /// The result of compressing a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compressed {
-    /// The size of the segment before, in bytes.
+    /// The size of the segment before compression, in bytes.
     pub bytes: u64,
-    /// The size of the segment now, in bytes.
+    /// The size of the segment after compression, in bytes.
     pub compressed_bytes: u64,
 }
 
@@ -70,7 +71,7 @@ impl Log {
                     leave();
                     continue;
                 }
-                // The free space was used up in the meantime.
+                // The disk has filled up since `has_free` checked it above.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => break,
                 Err(error) => {
                     leave();
@@ -151,8 +152,8 @@ impl Shared {
         let summary = segment.summary();
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
         if let Some(broken) = first_broken(&**file, summary)? {
-            // The result is ignored. The entry is read only because a read reports the damage and records it for all
-            // readers.
+            // The damaged entry is read only for the side effect: a read reports the damage and records it for all
+            // other readers.
             let _ = self.read_indexes(broken, broken.next(), 0);
             return Ok(None);
         }
@@ -175,7 +176,7 @@ impl Shared {
     }
 }
 
-/// Returns the first entry of a segment that cannot be read.
+/// Returns the index of the first unreadable entry in a segment, or `None` if all entries can be read.
 pub(crate) fn first_broken(file: &dyn DiskFile, summary: Summary) -> io::Result<Option<RaftIndex>> {
     let start = Next { index: summary.first_index, offset: summary.base_offset };
     let end = Next { index: summary.next_index, offset: summary.end_offset };

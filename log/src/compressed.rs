@@ -33,9 +33,9 @@ use crate::buffer::Buffer;
 use crate::disk::{Disk, DiskFile, read_exact_at};
 use crate::format::MAGIC as BATCH_MAGIC;
 
-/// How many bytes of a segment a block holds. A producer's records shrink to a quarter in blocks of 16 KiB, and to a
-/// fifth in blocks of 256 KiB. The small blocks are used, because even a single record can only be read by decoding the
-/// one or two blocks that hold it (docs/scaling.md).
+/// How many bytes of a segment a block holds. Larger blocks compress a little better: a producer's records shrink to a
+/// quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read, because
+/// reading even a single record means decoding the one or two whole blocks that hold it (docs/scaling.md).
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a
@@ -49,10 +49,10 @@ const HEAD_BYTES: usize = 24;
 const BLOCK_HEAD_BYTES: usize = 12;
 const PLACE_BYTES: usize = 8;
 
-/// A segment's file as its readers see it.
+/// A segment's file. It reads as uncompressed data, even if it is compressed on disk.
 #[derive(Clone)]
 pub(crate) struct SegmentFile {
-    /// The segment's batches, each at its original position.
+    /// The segment's uncompressed content. Each batch is at the same position whether or not the file is compressed.
     pub file: Arc<dyn DiskFile>,
     /// The size of the compressed file in bytes; `None` if the segment is not compressed.
     pub compressed_bytes: Option<u64>,
@@ -88,7 +88,8 @@ fn of_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let Head { bytes, blocks } = head;
     let behind_blocks =
         (size - HEAD_BYTES as u64).checked_sub(u64::from(blocks) * PLACE_BYTES as u64);
-    // The position of the table of blocks is known only if the header at the end of the file is intact.
+    // The file ends with the block table and a copy of the header. The table's position (`behind_blocks`) is computed
+    // from the file's size. So it is trusted only if the file really ends with an intact copy of the header (`last`).
     let table_at = behind_blocks.filter(|_| last == Some(head));
     let blocks_end = table_at.unwrap_or(size);
     let found = OnceLock::new();
@@ -104,7 +105,7 @@ struct Head {
 }
 
 impl Head {
-    /// Returns `None` if the segment is too long to be compressed.
+    /// Returns the header for a segment of this length, or `None` if the segment is too long to be compressed.
     fn of(bytes: u64) -> Option<Self> {
         let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES as u64)).ok()?;
         Some(Self { bytes, blocks })
@@ -135,7 +136,7 @@ fn number(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
-/// Shows a segment as it was before it was compressed.
+/// A compressed segment file that decompresses on reading, so that readers see the original bytes.
 struct CompressedFile {
     file: Arc<dyn DiskFile>,
     /// The length of the segment before compression.
@@ -150,7 +151,7 @@ struct CompressedFile {
 }
 
 impl CompressedFile {
-    /// Returns how many bytes of the segment a block holds.
+    /// Returns the uncompressed size of a block in bytes.
     fn len_of(&self, block: u64) -> usize {
         let left = self.bytes - block * BLOCK_BYTES as u64;
         usize::try_from(left).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
@@ -189,7 +190,8 @@ impl CompressedFile {
         (is_it && stored <= len).then_some(stored)
     }
 
-    /// Finds every block by going from one block to the next. Where that fails, the position in the table is tried.
+    /// Finds the position of every block in the file. Each block is expected directly after the previous one. If it is
+    /// not there, the position given in the file's table of blocks is tried.
     fn find_all(&self) -> io::Result<&[Option<u64>]> {
         if let Some(found) = self.found.get() {
             return Ok(found);

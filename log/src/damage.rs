@@ -84,9 +84,9 @@ pub(crate) struct Broken<'a> {
     pub position: u64,
     /// Where the segment's batches end.
     pub end: u64,
-    /// The entry and the offset that should be at `position`.
+    /// The Raft index and the first offset that the batch at `position` should have.
     pub from: Next,
-    /// The entry and the offset with which the log goes on after the segment.
+    /// The Raft index and the offset at which the log continues after the segment.
     pub behind: Next,
 }
 
@@ -100,7 +100,8 @@ impl Broken<'_> {
         Ok(self.describe(bytes as u64, resume))
     }
 
-    /// Copies a damaged stretch of known length to a file, logs it and returns its description.
+    /// Copies a damaged range of a segment, `bytes` long, to a separate file. Logs the damage and returns its
+    /// description.
     pub(crate) fn describe(&self, bytes: u64, resume: Next) -> Damage {
         let file = match bytes {
             0 => self.segment.to_owned(),

@@ -27,8 +27,8 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    /// A required file is missing, or both copies of the value in it are damaged. The file is the one that
-    /// holds Raft's vote or the one that names the last purged entry.
+    /// The file `vote` (Raft's vote) or `purged` (the last purged entry) cannot be used. Each stores two copies of its
+    /// value. Either both copies are damaged, or the file is missing.
     #[error("both copies in {} are damaged, so this log may not vote or append any more; \
              restore the file from a backup, or move the folder away and start the broker without it", path.display())]
     SlotsDamaged {
@@ -90,7 +90,7 @@ pub enum ReadError {
     /// The offset or entry is older than the first one that is kept.
     #[error("offset or entry {asked} is no longer kept: the first offset is {first}")]
     Purged {
-        /// The offset or the index that was asked for.
+        /// The offset or the Raft index that was requested.
         asked: u64,
         /// The first offset that is kept.
         first: Offset,

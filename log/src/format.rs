@@ -38,9 +38,9 @@ use bytes::Bytes;
 /// The length of a batch's header in bytes.
 pub const HEADER_BYTES: usize = 64;
 
-/// The maximum length of a batch's body in bytes. This is 32 times the default maximum length of a
-/// protocol line. A reader must allocate memory for the body before it can verify the checksum, so this
-/// constant limits what a damaged header can make it allocate.
+/// The maximum length of a batch's body in bytes. This is 32 times the default maximum length of a protocol line. A
+/// reader must allocate memory for the body before it can verify the checksum, so this limit keeps a damaged header
+/// from causing a huge allocation.
 pub const BODY_BYTES_MAX: usize = 32 << 20;
 
 /// The magic number at the start of every batch.
@@ -59,7 +59,7 @@ pub enum BatchKind {
     Blank = 0,
     /// The body holds records. This is the only kind of batch that uses up offsets.
     Records = 1,
-    /// The members of the cluster.
+    /// The body holds a Raft membership: the brokers that have a copy of the log.
     Membership = 2,
     /// A command to the state machine.
     Command = 3,
@@ -91,7 +91,7 @@ pub struct BatchHeader {
     /// The offset of the batch's first record. If the batch has no records, this is the offset that the next
     /// record in the log will get.
     pub base_offset: Offset,
-    /// The number of offsets that the batch takes.
+    /// The number of offsets that the batch uses, one for each record.
     pub records: u32,
     /// Time of the first record, microseconds since the Unix epoch.
     pub first_time_us: u64,
@@ -152,7 +152,7 @@ impl Batch {
         Records::new(self.stored(), self.header.first_time_us)
     }
 
-    /// Returns the records as they are stored, for callers that do not turn topics into text.
+    /// Returns the records as they are stored, for callers that do not need each record's topic as a string.
     #[must_use]
     pub fn stored_records<T: Copy>(&self) -> StoredRecords<'_, T> {
         StoredRecords::new(self.stored(), self.header.first_time_us)

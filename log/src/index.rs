@@ -38,20 +38,19 @@ use crate::varint::Varints;
 pub(crate) use part::Part;
 use topics::{Postings, Topics};
 
-/// The minimum length of a block in bytes. A block of this size can be scanned with one disk read, and
-/// the block is a thousand times larger than its entry in the index.
+/// The minimum length of a block in bytes. A block is the part of a segment that one index entry describes. At this
+/// size, a block can be scanned with one disk read, and is a thousand times larger than its index entry.
 pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
 
-/// The limit, in microseconds, on how much a gap between two records' timestamps counts toward the age
-/// of the earlier records. A longer gap may come from a wrong clock, and a wrong clock must not make
-/// retention remove records.
+/// When the age of records is computed, a gap between two consecutive timestamps counts as at most this many
+/// microseconds. A longer gap may come from a wrong clock, and a wrong clock must not make retention remove records.
 pub(crate) const PAUSE_US_MAX: u64 = 10 * 60 * 1_000_000;
 
 const MAGIC: [u8; 4] = *b"AKI1";
 const VERSION: u64 = 1;
 const VERSION_WITH_PARTS: u64 = 2;
 
-/// The length of the magic number and the checksum in bytes.
+/// The length in bytes of the header of an index file (a sidecar): a magic number and a checksum.
 const SIDECAR_HEADER_BYTES: usize = 8;
 
 /// The placeholder topic for the records of a batch whose body cannot be decoded. It cannot clash with a real topic,
@@ -94,13 +93,14 @@ impl Summary {
     }
 }
 
-/// Returns the time between two records, limited to `PAUSE_US_MAX`. Retention adds this time to the age of the
-/// earlier records.
+/// Returns the time between two records, limited to `PAUSE_US_MAX`. Retention computes the age of a record by adding up
+/// these times for all later records.
 pub(crate) fn pause_us(before_us: u64, after_us: u64) -> u64 {
     after_us.saturating_sub(before_us).min(PAUSE_US_MAX)
 }
 
-/// A position where a search can begin, or a part of a batch that can be read alone.
+/// An entry of the index: a range of the segment at which a search can begin. It holds either whole batches, or one
+/// part of a large batch that can be read alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Block {
     pub position: u64,
@@ -108,7 +108,7 @@ pub(crate) struct Block {
     pub base_offset: Offset,
     /// The latest timestamp of any record between the start of the segment and the end of this block.
     pub time_us_max: u64,
-    /// The part of a batch that makes up the block; `None` if the block holds whole batches.
+    /// If the block holds only one part of a large batch, this is that part. `None` if the block holds whole batches.
     pub part: Option<Part>,
 }
 
@@ -161,11 +161,12 @@ impl SegmentIndex {
         &self.damages
     }
 
-    /// Adds a batch that begins at `position`, after everything else.
+    /// Adds a batch to the end of the index. `position` is where the batch begins in the segment.
     pub(crate) fn add(&mut self, position: u64, batch: &Batch) {
         let header = &batch.header;
         if self.is_empty() {
-            // A segment that was created for an empty log gets its first index and offset from its first batch.
+            // The first batch determines the segment's first Raft index and offset. They may not have been known when
+            // the segment was created, because an empty log may begin at any index.
             self.summary.first_index = header.index;
             self.summary.base_offset = header.base_offset;
         }
@@ -178,7 +179,7 @@ impl SegmentIndex {
             self.summary.pass(header.last_time_us);
         }
         let time_us_max = self.summary.time_us_max;
-        // A batch that may have parts always begins a new block.
+        // A batch larger than `PART_BYTES` is indexed in several parts, and always begins a new block of the index.
         let is_short = batch.body.len() <= PART_BYTES;
         match self.blocks.last_mut() {
             Some(block)
@@ -201,18 +202,19 @@ impl SegmentIndex {
         });
     }
 
-    /// Counts a batch's records by topic, and assigns them to the last block of the index. If the batch has
-    /// parts, only the first part is assigned to that block, and each further part gets a new block.
+    /// Counts a batch's records by topic, and assigns them to the last block of the index. A large batch may be divided
+    /// into parts. Then only its first part is assigned to that block, and each further part gets a new block.
     fn add_topics(&mut self, position: u64, batch: &Batch) {
         let base = batch.header.base_offset.0;
         let body_at = position + HEADER_BYTES as u64;
         let mut block = self.blocks.len() - 1;
-        // The parts of a batch get their own blocks only if the batch is the first one in its block.
+        // A large batch is divided into parts. Each part gets its own block in the index, but only if the batch is the
+        // first one in the current `block`.
         let may_have_parts = self.blocks[block].position == position;
-        // The start of the current part: its position in the body, and the number of its first record.
+        // The start of the current part: its position in the body, and the index of its first record in the batch.
         let mut part = (0, 0);
-        // Neighbouring records usually have the same topic. So a run of them is counted first, and the topic is looked
-        // up once.
+        // Neighbouring records usually have the same topic. So the topic (`run`) is looked up only once for `count`
+        // consecutive records.
         let (mut run, mut count) = (UNKNOWN_TOPIC.as_bytes(), 0);
         let mut records = batch.stored_records();
         for number in 0_u32.. {
@@ -243,8 +245,8 @@ impl SegmentIndex {
             self.topics.count(run, block, count);
         }
         if part.0 > 0 {
-            // If a record cannot be decoded, this part holds the whole rest of the body. Its reader then reports the
-            // error.
+            // A large batch is indexed in several parts. The last part extends to the end of the batch's body, even if
+            // a record could not be decoded. The decoding error is then reported when that part is read.
             let records = batch.header.records.saturating_sub(part.1);
             let rest = part.0..batch.body.len();
             self.blocks[block].part = Some(Part::of(batch, body_at, rest, records));
@@ -277,26 +279,26 @@ impl SegmentIndex {
         self.last_batch_in(self.blocks.partition_point(|block| block.base_offset <= offset))
     }
 
-    /// Searches the first `blocks` blocks. Returns the last one among them that begins with a batch.
+    /// Returns the last block that begins at the start of a batch. Only the first `blocks` blocks are searched.
     fn last_batch_in(&self, blocks: usize) -> Option<Block> {
         self.blocks[..blocks].iter().rev().find(|block| block.begins_batch()).copied()
     }
 
-    /// Returns the part of a batch that holds an offset, and the first offset of that part; `None` if the batch has no
-    /// parts.
+    /// A large batch is divided into parts that can be read separately. Returns the part that holds `offset`, and the
+    /// first offset of that part; `None` if the batch is not divided.
     pub(crate) fn part_of(&self, offset: Offset) -> Option<(Offset, Part)> {
         let after = self.blocks.partition_point(|block| block.base_offset <= offset);
         let block = self.blocks.get(after.checked_sub(1)?)?;
         block.part.map(|part| (block.base_offset, part))
     }
 
-    /// Returns the block where the search for the first record at or after a time begins. This block begins with a
-    /// batch, because all parts of a batch have the same latest time.
+    /// Returns the block at which to start searching for the first record at or after `time_us`. That block never
+    /// begins in the middle of a batch, because all blocks of one batch have the same `time_us_max`.
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<Block> {
         self.blocks.get(self.blocks.partition_point(|block| block.time_us_max < time_us)).copied()
     }
 
-    /// Returns the number of the block that holds an offset; 0 if the offset is before the first block.
+    /// Returns the position in `blocks` of the block that holds an offset; 0 if the offset is before the first block.
     fn ordinal_of(&self, offset: Offset) -> usize {
         self.blocks.partition_point(|block| block.base_offset <= offset).saturating_sub(1)
     }
@@ -327,8 +329,8 @@ impl SegmentIndex {
         self.beginning(found, from)
     }
 
-    /// Returns the blocks that may have a wanted topic, in ascending order. Callers that search more than once pass
-    /// them to [`Self::next_in`].
+    /// Returns the blocks that may have a wanted topic, in ascending order. To search the segment repeatedly, pass this
+    /// list to [`Self::next_in`].
     pub(crate) fn blocks_with(&self, wanted: &dyn Fn(&str) -> bool) -> Vec<usize> {
         if self.topics.are_many_and_grow() {
             return (0..self.blocks.len()).collect();
@@ -345,7 +347,8 @@ impl SegmentIndex {
     }
 
     fn blocks_of<'a>(&self, topics: impl Iterator<Item = Postings<'a>>) -> Vec<usize> {
-        // Usually there are many topics and few blocks, so marking each block is faster than sorting the blocks.
+        // Usually there are many topics and few blocks, so marking the blocks of each topic in `has_one` is faster than
+        // collecting and sorting the block numbers of all topics.
         let mut has_one = vec![false; self.blocks.len()];
         for postings in topics {
             for block in postings.blocks() {
@@ -357,17 +360,17 @@ impl SegmentIndex {
         (0..).zip(has_one).filter_map(|(block, has_one)| has_one.then_some(block)).collect()
     }
 
-    /// Like [`Self::next_with_topics`], but takes the blocks that [`Self::blocks_with`] or [`Self::blocks_with_topic`]
-    /// returned.
+    /// Like [`Self::next_with_topics`], but faster for repeated searches: it reuses the list of blocks that
+    /// [`Self::blocks_with`] or [`Self::blocks_with_topic`] returned.
     pub(crate) fn next_in(&self, blocks: &[usize], from: Offset) -> Option<Offset> {
         let first = self.ordinal_of(from);
         let place = blocks.partition_point(|block| *block < first);
         self.beginning(blocks.get(place).copied(), from)
     }
 
-    /// Returns the first offset of `block` or of the next damaged range, whichever is lower. The result is
-    /// at least `from`. Damage is included although it has no topic, because the reader must learn that
-    /// records are missing there.
+    /// Returns the first offset of `block` or of the next damaged range, whichever is lower. The result is at least
+    /// `from`. A search by topic also stops at a damaged range, because the reader must learn that records are missing
+    /// there.
     fn beginning(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
         let block = block.and_then(|block| self.blocks.get(block));
         let ahead = self.damages.iter().filter(|damage| damage.resume > from);

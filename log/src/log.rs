@@ -45,7 +45,8 @@ pub const VOTE_BYTES_MAX: usize = 64;
 /// The maximum length, in bytes, of the committed position that the caller saves with `save_committed`.
 pub const COMMITTED_BYTES_MAX: usize = 64;
 
-/// A segmented append log. Clones share it. Dropping the last one closes it.
+/// An append-only log that is split into segments. All clones share one log, which is closed when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Log {
     inner: Arc<Inner>,
@@ -135,8 +136,8 @@ impl Log {
         self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }
 
-    /// Appends batches. The function `shortcut` may run the append operation in the calling thread. It returns the
-    /// operation that must still be queued, if any.
+    /// Appends batches. The append is first offered to `shortcut`, which may perform it in the calling thread. If
+    /// `shortcut` returns an operation, that operation is queued for the log's writer.
     fn append_in_order(
         &self,
         batches: Vec<Batch>,
@@ -167,7 +168,7 @@ impl Log {
     }
 
     /// Saves Raft's vote, at most [`VOTE_BYTES_MAX`] bytes. `done` is called when the vote is durable. Earlier
-    /// operations are finished first, so they are then as durable as the options require.
+    /// operations finish before that, and are as durable as the log's options require.
     pub fn save_vote(&self, vote: Vec<u8>, done: Done) {
         if vote.len() > VOTE_BYTES_MAX {
             let text = format!("a vote has at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
@@ -184,8 +185,9 @@ impl Log {
         Ok(self.inner.shared.marks.lock().vote.clone())
     }
 
-    /// Saves how far the caller has committed. The caller chooses the format of `bytes`, whose length is at most
-    /// [`COMMITTED_BYTES_MAX`]. The bytes are written soon, without a sync. The call does not wait.
+    /// Saves the caller's commit position, which says up to which entry the log is committed. The caller chooses the
+    /// format of `bytes`, whose length is at most [`COMMITTED_BYTES_MAX`]. The bytes are written soon, without a sync.
+    /// The call does not wait.
     pub fn save_committed(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
         let was_new = {
@@ -195,13 +197,13 @@ impl Log {
         };
         if !was_new && let Some(wake) = self.inner.runner.do_at_once(Op::Wake) {
             // A failure to send is ignored. If the queue is full, the writer is already awake and will see the new
-            // committed position anyway.
+            // `committed.bytes` anyway.
             let _ = self.inner.queue.try_send(wake);
             self.inner.runner.attend();
         }
     }
 
-    /// Returns the bytes that [`Self::save_committed`] saved last, which say how far the caller had committed.
+    /// Returns the bytes that [`Self::save_committed`] saved last, which say up to which entry the log was committed.
     #[must_use]
     pub fn read_committed(&self) -> Option<Vec<u8>> {
         self.inner.shared.committed.lock().bytes.clone()
@@ -275,7 +277,8 @@ impl Log {
             );
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, text)));
         }
-        // A purge past the end changes where the next append goes, so the call waits for it.
+        // A purge past the end of the log changes where the next append goes, so this function waits until that purge
+        // has taken effect.
         let (finished, shown) = bounded(0);
         let finished = is_past_end.then_some(finished);
         let queued = self.queue(*closed, Op::Purge { upto, term, end_offset, done, finished });
@@ -292,7 +295,7 @@ impl Log {
         self.inner.shared.bounds()
     }
 
-    /// Waits until an entry is acknowledged; returns `false` on a timeout.
+    /// Waits until the log has acknowledged an entry as written; returns `false` on a timeout.
     ///
     /// # Errors
     /// When the log refuses writes, because the entry will then not be acknowledged.
@@ -359,7 +362,7 @@ impl Log {
         self.inner.shared.next_with_topics(from, to, wanted)
     }
 
-    /// Like `next_with_topics`, for callers that search repeatedly on their way through the log.
+    /// Returns an object for repeated searches like those of `next_with_topics`. It caches results between searches.
     #[must_use]
     pub fn topic_search<'a>(
         &'a self,
@@ -449,7 +452,8 @@ impl Log {
         self.attend(queued);
     }
 
-    /// Queues an operation, or returns it if the log is closed. The caller holds the lock `submit`.
+    /// Queues an operation, or returns it if the log is closed. The caller must hold the mutex `submit`, and passes its
+    /// value as `closed`.
     fn queue(&self, closed: bool, op: Op) -> Result<(), Op> {
         if closed { Err(op) } else { self.inner.queue.send(op).map_err(|refused| refused.0) }
     }

@@ -4,11 +4,11 @@
 //! Each value has its own file with two slots (see `slots`). One byte says whether there is a value, and
 //! little-endian numbers follow.
 //!
-//! The *hint* is written often, but rarely synced. It holds the caller's own bytes (how far the caller had committed)
-//! and the last entry that the log had acknowledged. The hint names an entry only once that entry is as durable as
-//! the options require. So if the hint names a later entry than the segments hold, acknowledged entries were lost.
-//! But the hint does not reveal every loss, because it may be out of date. When recovery finds a loss, it syncs the
-//! hint before anything else, because the hint may be the only proof of the loss.
+//! The *hint* is written often, but rarely synced. It holds two things: the commit position, in a format that the log's
+//! caller chooses, and the last entry that the log had acknowledged. The hint names an entry only once that entry is as
+//! durable as the options require. So if the hint names a later entry than the segments hold, acknowledged entries were
+//! lost. But the hint does not reveal every loss, because it may be out of date. When recovery finds a loss, it syncs
+//! the hint before anything else, because the hint may be the only proof of the loss.
 
 use aklight_common::{Offset, RaftIndex, Term};
 
@@ -23,7 +23,7 @@ pub(crate) struct Point {
     pub end_offset: Offset,
 }
 
-/// Encodes a position, or the fact that there is none.
+/// Encodes an optional position in the log.
 pub(crate) fn encode_point(point: Option<Point>) -> [u8; POINT_BYTES] {
     let mut bytes = [0; POINT_BYTES];
     if let Some(point) = point {
@@ -51,7 +51,8 @@ pub(crate) fn decode_point(bytes: &[u8]) -> Option<Point> {
 pub(crate) struct Hint {
     /// The last entry that was acknowledged.
     pub acknowledged: Option<Point>,
-    /// How far the caller has committed, in the caller's own format. `None` if the caller has not saved this.
+    /// The committed position that was last passed to `Log::save_committed`, if any. The log does not interpret these
+    /// bytes.
     pub committed: Option<Vec<u8>>,
 }
 

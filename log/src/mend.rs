@@ -61,15 +61,16 @@ use patch::{Insert, Written};
 /// given for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MendReport {
-    /// The damaged ranges that no longer exist. Each was either filled with entries, or removed because it
-    /// came after the [`replaced`](Self::replaced) entry.
+    /// The damaged ranges that the repair eliminated. Each was either filled with entries, or removed because it came
+    /// after the [`replaced`](Self::replaced) entry.
     pub mended: Vec<Damage>,
     /// The first readable entry that the repair removed. All later entries were removed with it. The entry
     /// was never committed, and a later leader has replaced it.
     pub replaced: Option<RaftIndex>,
-    /// The damaged or missing ranges that remain. If no entries were given, these are all ranges that the log lacks.
+    /// The damaged or missing ranges that remain. If no entries were supplied for the repair, the list contains every
+    /// range that the log lacks.
     pub left: Vec<Damage>,
-    /// The first entry that the log has, or should have.
+    /// The index at which the log begins, even if that entry is missing.
     pub first: RaftIndex,
     /// The acknowledged entries that are still missing at the end of the log.
     pub lost_end: Option<LostEnd>,
@@ -92,11 +93,11 @@ pub enum MendError {
         #[source]
         source: io::Error,
     },
-    /// The entries that were given for the repair are not missing from the log.
+    /// The caller supplied entries for a repair, but these entries are not missing from the log.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
-    /// The first given entry differs from the log's own entry with that index. So the last entry that both
-    /// logs have in common is unknown.
+    /// The first entry that was supplied for the repair differs from this log's entry with the same index. So it is not
+    /// known up to which entry this log agrees with the log that the entries came from.
     #[error("entry {0} differs from the entry in the log: give the entries before it too")]
     Differs(RaftIndex),
     /// The given entries leave a part of a hole open, or extend past its end.
@@ -105,20 +106,20 @@ pub enum MendError {
              before entry {resume_index} with offset {resume}"
     )]
     DoesNotFill {
-        /// The last entry that was given.
+        /// The last of the entries that were given for the repair.
         upto: RaftIndex,
-        /// The offset after the last entry that was given.
+        /// The offset after the last entry that was supplied for the repair.
         end: Offset,
-        /// The first entry after the hole.
+        /// The first entry after the hole (the range of missing entries).
         resume_index: RaftIndex,
         /// The first offset after the hole.
         resume: Offset,
     },
-    /// With the given entries, the log would end before the last entry that it acknowledged.
+    /// Too few entries were given for the repair: the log would still end before its last acknowledged entry.
     #[error("entries up to {upto} of term {term} end before the last acknowledged entry, \
              {} of term {}: fetch more entries from the leader", lost.upto_index, lost.term)]
     FallsShort {
-        /// The last entry that was given.
+        /// The last of the entries that were given for the repair.
         upto: RaftIndex,
         /// The term of the last entry that was given.
         term: Term,
@@ -137,14 +138,13 @@ pub enum MendError {
 
 /// Fills holes (ranges of missing entries) of a closed log with committed entries from another broker's copy.
 ///
-/// Each hole to be filled needs its own run of consecutive entries: the entry before the hole (if there is one),
-/// all entries of the hole, and the entry after the hole if that entry is committed. The module's documentation
-/// explains the reasons. A run may begin earlier. The entry before a hole may be left out if it comes before
-/// `committed`.
+/// Each hole to be filled needs its own run of consecutive entries: the entry before the hole (if there is one), all
+/// entries of the hole, and the entry after the hole if that entry is committed. The module's documentation explains
+/// the reasons. A run may begin earlier. The entry before a hole may be left out if its index is below `committed`.
 ///
-/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever
-/// removed. A run that does not fit is ignored, together with the runs after it. If the first run does not fit,
-/// the call fails.
+/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever removed. A
+/// run does not fit if it fails to fill a hole or to match the entries around the hole. Such a run is ignored, together
+/// with the runs after it. If the first run does not fit, the call fails.
 ///
 /// # Errors
 /// When the log is open, cannot be read or written, or when the entries do not fit.
@@ -164,7 +164,8 @@ pub fn mend(
         match hole.ok_or(MendError::NoHole(first)).and_then(|h| fit(&found, h, run, committed)) {
             Ok(more) => fits.extend(more),
             Err(error) if fits.is_empty() => return Err(error),
-            // This run of entries does not fit, but the runs for earlier holes can still be used.
+            // The entries in `run` do not fit into their `hole` (a range of entries that the log has lost). The earlier
+            // runs, collected in `fits`, can still be inserted.
             Err(_) => break,
         }
     }
@@ -197,8 +198,8 @@ pub fn mend(
     Ok(report)
 }
 
-/// Saves the log's new end as the acknowledged one, so that the next opening can detect whether entries are missing at
-/// the end.
+/// Saves `end` as the last acknowledged entry in the file `committed`. When the log is next opened, this shows whether
+/// entries are missing at its end.
 fn note_end(dir: &Path, found: Recovered, end: Point) -> Result<(), MendError> {
     let Recovered { mut hint_slots, mut hint, .. } = found;
     hint.acknowledged = Some(end);
@@ -220,7 +221,7 @@ struct Mending<'a> {
 }
 
 impl Mending<'_> {
-    /// Writes the given entries into the log.
+    /// Writes the replacement entries in `fits` into the damaged or missing ranges of the log.
     fn put(&self, fits: &[Fit<'_>]) -> Result<(), MendError> {
         let (mut inserts, mut gone): (_, &[_]) = (Vec::new(), &[]);
         for fit in fits {
@@ -234,8 +235,8 @@ impl Mending<'_> {
         self.put_in_place(&written, gone)
     }
 
-    /// Decides which segment file the entries go into, and at which position. Also returns the number of
-    /// existing segments that begin before or contain that position.
+    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns how many existing
+    /// segments come before these entries. If the entries go into an existing segment, that segment is counted too.
     fn place<'b>(&self, fit: &'b Fit<'_>) -> Result<(Insert<'b>, usize), MendError> {
         let damage = &fit.damage;
         let segments = &self.found.segments;
@@ -246,8 +247,9 @@ impl Mending<'_> {
             Some(at) => return Ok((Insert::within(&segments[at], fit), at + 1)),
             None => 0,
         };
-        // The entries normally get a new segment. But if the next segment is kept and already has the name that
-        // the new segment would get, the entries are inserted into the next segment instead.
+        // The entries that repair the damage normally get a new segment. If the following segment already has the new
+        // segment's `name`, the entries are inserted into the following segment instead. But if the repaired log ends
+        // with these entries (`fit.ends`), the following segment is discarded, so its name is free.
         let last = before.checked_sub(1).map(|at| segments[at].name);
         let name = SegmentName::after(last, damage.from, damage.from_index);
         if fit.ends || segments.get(before).is_none_or(|next| name < next.name) {
@@ -303,14 +305,14 @@ impl Mending<'_> {
     }
 }
 
-/// Whether a hole begins before the first entry or the first offset of its segment.
+/// Whether a hole (a range of missing entries) begins before the first entry or the first offset of its segment.
 fn is_in_front(segment: &Segment, damage: &Damage) -> bool {
     damage.bytes == 0
         && (segment.first_index() > damage.from_index || segment.name.offset > damage.from)
 }
 
-/// Whether the hole is after the end of the segment but not adjacent to it. This happens if the entries
-/// between the two were purged.
+/// Whether the missing entries (`damage`) come after the segment's last entry, but do not follow it directly. This
+/// happens if the entries in between were purged.
 fn is_behind_end(segment: &Segment, damage: &Damage) -> bool {
     let summary = segment.summary();
     damage.position >= summary.size && summary.next_index != damage.from_index

@@ -1,4 +1,4 @@
-//! The options of a log: the length of its segments, when it syncs, and what it keeps.
+//! The options of a log: the size of its segments, when it syncs, and how much data it keeps.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ pub enum Fsync {
 /// The options of a log. A broker uses [`Default`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The maximum length of a segment in bytes. A segment that would grow past it is closed, and the next one is
-    /// begun. A single batch may be longer.
+    /// The maximum length of a segment in bytes. If a batch would make a segment longer, the segment is closed and a
+    /// new one is started. A segment that holds only one batch may exceed the limit.
     pub segment_bytes: u64,
     /// The number of bytes of disk space that are preallocated at a time. Preallocation saves most syncs
     /// from having to record a new file length. The value 0 turns preallocation off.
@@ -66,6 +66,6 @@ pub struct Retention {
     pub bytes: Option<u64>,
     /// The maximum age of a segment in microseconds. The age is the time from the last record of the segment to the
     /// last record of the log. It is computed from the timestamps of the records, not from a clock. So the segment with
-    /// the newest records does not age, and a pause between two records counts as ten minutes at most.
+    /// the newest records does not age. A pause between two records adds at most ten minutes to the age.
     pub age_us: Option<u64>,
 }

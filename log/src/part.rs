@@ -35,8 +35,8 @@ impl StoredPart {
 }
 
 impl Shared {
-    /// Returns the part that holds the offset `at`, if the part ends at or before `to`. Returns `None` if the batch has
-    /// no parts, or if the whole batch is still in memory.
+    /// Reads one part of a large batch: the part that holds the offset `at`. Returns `None` if that part ends after
+    /// `to`, if the batch has no parts, or if the whole batch is still in memory.
     pub(crate) fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         let segment = {
             let state = self.state.read();

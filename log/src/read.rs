@@ -25,7 +25,8 @@ use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
 use crate::segment::{Inside, Segment, sidecar_path};
 use crate::state::{LogState, Shared};
 
-/// The minimum number of bytes that are read from a segment at once: about one block of the index.
+/// The minimum number of bytes that are read from a segment at once: about the distance between two positions in the
+/// segment's index.
 const READ_CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// Where a read begins.
@@ -35,7 +36,7 @@ pub(crate) enum Seek {
     Offset(Offset),
 }
 
-/// Where a read ends, and what it leaves out.
+/// The limits of a read: where it stops, and whether it skips entries that hold no records.
 #[derive(Clone, Copy)]
 pub(crate) struct Limit {
     pub to_index: RaftIndex,
@@ -44,7 +45,7 @@ pub(crate) struct Limit {
     pub records_only: bool,
 }
 
-/// Where the first batch was found.
+/// Where the first batch of a read request is located.
 enum Source {
     End,
     Tail,
@@ -58,7 +59,7 @@ struct SegmentView {
     segment: Arc<Segment>,
     summary: Summary,
     is_sealed: bool,
-    /// The entry and the offset that follow the segment.
+    /// The Raft index and the offset at which the log continues after the segment.
     behind: Next,
     truncations: u64,
 }
@@ -102,9 +103,9 @@ impl Batches {
 
 /// How the reading of a segment ended.
 enum Walked {
-    /// All batches that the read will return are found.
+    /// The read is finished: it has collected enough batches, or there are no more.
     Enough,
-    /// The end of the segment was reached. The log continues with this entry.
+    /// The end of the segment was reached. The value is the index of the next entry.
     On(RaftIndex),
     Damaged(Damage),
     /// The segment was truncated while it was read, so the read must start again.
@@ -248,7 +249,8 @@ impl Shared {
         })
     }
 
-    /// Returns the first batch for which `wanted` returns `true`, searching from the start of a block.
+    /// Returns the first batch for which `wanted` returns `true`, searching from the start of a block to the end of its
+    /// segment.
     pub(crate) fn first_in_block(
         &self,
         segment: &Segment,
@@ -268,7 +270,7 @@ impl Shared {
         Ok(None)
     }
 
-    /// Returns the block of a segment from which the batches must be read to find an entry or an offset.
+    /// Returns the index block at which to start reading a segment in order to find an entry or an offset.
     pub(crate) fn block(&self, segment: &Segment, seek: Seek) -> io::Result<Option<Block>> {
         let look = |index: &SegmentIndex| match seek {
             Seek::Index(at) => index.block_of_index(at),
@@ -289,8 +291,8 @@ fn take_all<'a>(tail: impl Iterator<Item = &'a Batch>, answer: &mut Batches) {
     }
 }
 
-/// Returns the first entry and the first offset of segment number `place`. If there is no such segment,
-/// returns the entry and the offset at the end of the log.
+/// Returns the first Raft index and the first offset of `state.segments[place]`. If there is no such segment, returns
+/// the index and the offset that follow the end of the log.
 fn next_of(state: &LogState, place: usize) -> Next {
     match state.segments.get(place) {
         Some(segment) => Next { index: segment.first_index(), offset: segment.base_offset },
@@ -334,8 +336,8 @@ impl Walk<'_> {
     fn run(&self, seek: Seek, answer: &mut Batches) -> io::Result<Walked> {
         let SegmentView { segment, summary, is_sealed, behind, .. } = &self.place;
         let Some(file) = segment.file() else {
-            // The segment has no file yet, so its batches existed only in memory. A truncation must have removed
-            // them after this read looked in memory.
+            // The segment has no file yet, so its batches existed only in memory. The read did not find them in memory,
+            // so a truncation must have removed them during this read.
             return Ok(if self.is_stale() { Walked::Again } else { Walked::Enough });
         };
         let (position, next) = match self.shared.block(segment, seek) {
@@ -430,7 +432,7 @@ impl Walk<'_> {
 }
 
 impl LogState {
-    /// Returns the entry and the offset with which the log begins, or should begin.
+    /// Returns the first entry index and the first offset of the log, even if that entry is missing.
     fn first_next(&self) -> Next {
         Next { index: self.first_index(), offset: self.start_offset() }
     }

@@ -1,8 +1,9 @@
 //! Opens a log: turns the files on disk into a state that can be trusted, and reports what is damaged or lost.
 //!
 //! A segment is loaded from its index file (the sidecar) if this file is intact, fits the segment's length, and
-//! describes the first and the last batch correctly. Any other segment, and always the last one, is read through, and
-//! its index is built again. If there is no valid batch where one is expected, the first of these cases applies:
+//! describes the first and the last batch correctly. Otherwise the whole segment is read, and its index is built again.
+//! The last segment is always read in this way. If there is no valid batch where one is expected, the first of these
+//! cases applies:
 //!
 //! * A valid batch follows in this segment or a later one, and the bytes before it are known to have been durable. Then
 //!   these bytes are damaged. They are copied to a file, and the log continues with the valid batch.
@@ -19,13 +20,13 @@
 //! A gap between two segments is damage too. Data at the end of the log that is not known to be durable is written
 //! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the system's
 //! memory, and after a failed sync the system may never write it to the disk. If the log's options allow
-//! acknowledgements without a sync, this step may wait until the log's first sync.
+//! acknowledgements without a sync, writing the data again may be put off until the log's first sync.
 //!
 //! A loss at the end of the log is worse than a hole in the middle. Raft relies on every acknowledgement of a broker,
-//! because a majority may depend on it. So a broker must not vote for a log that is shorter than the one that it
-//! acknowledged. The hint stores how far the log was acknowledged. The log still reports the acknowledged position as
-//! its end, and the recovery report lists the entries that are missing before that position. But a leader must have
-//! the entries themselves. So the missing entries must be restored before the broker takes part in an election.
+//! because a majority may depend on it. So a broker must not vote for a candidate that lacks entries which the broker
+//! has acknowledged. After a loss, the log therefore still reports the acknowledged position (from the hint) as its
+//! end, and the recovery report lists the entries that are missing before that position. But a leader must have the
+//! entries themselves. So the missing entries must be restored before the broker takes part in an election.
 //!
 //! This module does not repair a damaged log from a peer's copy (see `mend`).
 
@@ -64,7 +65,7 @@ pub(crate) struct Recovered {
     pub end_offset: Offset,
     /// The length of the last segment's file, including preallocated space.
     pub allocated: u64,
-    /// Bytes of the last segment that are known to be durable.
+    /// The number of bytes at the start of the last segment that are known to be durable.
     pub synced: u64,
     pub report: OpenReport,
 }
@@ -126,9 +127,9 @@ fn recover_with(
         found.push(recovery.load(*name, start, place + 1 == segments.len())?);
     }
     if recovery.needs_note(&found) {
-        // Acknowledged entries may have been lost. The only proof of such a loss is the file `committed`, which
-        // says how far the log was acknowledged. That file may not be durable yet. So it is synced before the
-        // log is truncated or a new segment is created. Otherwise a crash could keep these changes but lose the
+        // Acknowledged entries may have been lost. The only proof of such a loss is the file `committed`, which says
+        // how far the log was acknowledged. That file may not be durable yet. So `hint_slots.rewrite` syncs it before
+        // the log is truncated or a new segment is created. Otherwise a crash could keep these changes but lose the
         // proof.
         hint_slots.rewrite().map_err(at("sync", &hint_path))?;
     }
@@ -141,7 +142,8 @@ fn recover_with(
     recovery.finish(found, end, Kept { lock, vote, purge, hint_slots, hint })
 }
 
-/// The folder's lock and the small files of the log. Recovery opens them first and passes them on to its result.
+/// The folder's lock and the files `vote`, `purged` and `committed`. Recovery opens them first, and returns them as
+/// part of its result.
 struct Kept {
     lock: Box<dyn DiskLock>,
     vote: Slots,
@@ -161,7 +163,7 @@ struct Recovery<'a> {
 }
 
 impl Recovery<'_> {
-    /// Returns the entry and the offset with which a segment should begin.
+    /// Returns the entry index and the offset with which a segment should begin.
     fn start_of(&self, name: SegmentName, before: Option<&Loaded>) -> Next {
         let behind = before.map(|before| before.summary.next_index);
         let purged = self.purged.filter(|point| point.end_offset <= name.offset);
@@ -170,9 +172,9 @@ impl Recovery<'_> {
         Next { index, offset: name.offset }
     }
 
-    /// Whether the file `committed`, which says how far the log was acknowledged, may be the only evidence of a loss.
-    /// The file may show that more entries were acknowledged than the segments hold, or that damaged bytes in the
-    /// last segment had been durable.
+    /// Whether the file `committed`, which says how far the log was acknowledged, may be the only evidence that entries
+    /// were lost. This is so if the file names an entry beyond the end of the segments. It is also so if the last
+    /// segment is damaged, because only the file shows whether the damaged bytes had been durable.
     fn needs_note(&self, found: &[Loaded]) -> bool {
         if found.last().is_some_and(|tail| !tail.damages.is_empty()) {
             return true;
@@ -187,8 +189,9 @@ impl Recovery<'_> {
     /// give only its first offset. So the index is derived from the last entry that is known to precede the
     /// segment.
     ///
-    /// The first segment of a log that was never purged is left unchanged, because no entry precedes it. If the file
-    /// `committed` says that this segment held acknowledged entries, they are lost, and the loss must not be hidden.
+    /// The first segment of a log that was never purged is left unchanged, because no entry precedes it. The file
+    /// `committed` may say that this empty segment held acknowledged entries. Raising the segment's first index would
+    /// then hide the loss of these entries.
     fn place_empty(&self, tail: &mut Loaded) {
         let is_begin = tail.name == SegmentName::BEGIN && self.purged.is_none();
         if is_begin || !tail.is_empty() || tail.leftover > 0 {
@@ -208,7 +211,8 @@ impl Recovery<'_> {
         let kept_from = purged.index.next();
         let is_purged = |loaded: &Loaded, is_last: bool| match is_last {
             false => loaded.summary.next_index <= kept_from,
-            // The last segment stays if the log continues in it, or if it holds bytes that must be examined.
+            // The last segment is kept in two cases: the first unpurged entry (`kept_from`) belongs in it, or it has
+            // `leftover` bytes after its last valid batch. Recovery must still examine such bytes.
             true => loaded.summary.next_index < kept_from && loaded.leftover == 0,
         };
         let last = found.len().saturating_sub(1);

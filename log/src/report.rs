@@ -22,11 +22,11 @@ pub struct Damage {
     pub bytes: u64,
     /// The first offset that cannot be read.
     pub from: Offset,
-    /// The next offset that can be read, or that will be written.
+    /// The first readable offset after the damage. If there is none, the next offset to be written.
     pub resume: Offset,
     /// The first entry that cannot be read.
     pub from_index: RaftIndex,
-    /// The next entry that can be read, or that will be written.
+    /// The first readable entry after the damage. If there is none, the next entry to be written.
     pub resume_index: RaftIndex,
     /// The file that holds a copy of the damaged bytes. If no copy could be made, this is the segment's own
     /// file.
@@ -90,10 +90,10 @@ pub struct TornTail {
 
 /// Acknowledged entries that are missing at the end of the log.
 ///
-/// The other brokers rely on this broker's log reaching up to `upto_index`. Until the entries are
-/// restored ([`mend`](crate::mend)), the broker must not take part in an election, because it could
-/// become leader without having these entries. The log's bounds still include the lost entries. This at
-/// least keeps the broker from voting for a candidate whose log ends before the last acknowledged entry.
+/// The other brokers rely on this broker's log reaching up to `upto_index`. Until the entries are restored
+/// ([`mend`](crate::mend)), the broker must not take part in an election, because it could become leader without having
+/// these entries. The log's bounds still include the lost entries. So if the broker does vote, it at least rejects a
+/// candidate whose log ends before the last acknowledged entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostEnd {
     /// The first entry that is missing.
@@ -109,7 +109,7 @@ pub struct LostEnd {
 pub struct OpenReport {
     /// How many segments the log has.
     pub segments: usize,
-    /// Bytes that had to be read through and checked.
+    /// The number of bytes of the segments that had to be scanned and checked.
     pub scanned_bytes: u64,
     /// The segments whose index was rebuilt, because the index file was missing or did not match the
     /// segment.
@@ -126,7 +126,7 @@ pub struct OpenReport {
 }
 
 impl OpenReport {
-    /// Returns whether no data was lost and no data is in doubt.
+    /// Returns whether the log is known to have lost no data.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.damaged.is_empty() && !self.hint_lost

@@ -55,10 +55,11 @@ pub(crate) struct Running {
     dir: PathBuf,
 }
 
-/// Holds the writer. Only one thread at a time can run it.
+/// Holds the log's writer behind a lock, so that only one thread at a time can run the writer.
 pub(crate) struct Seat {
-    /// The writer and the lock of the log's folder. `None` once the log is closed or its driver is dropped. The
-    /// folder is then unlocked.
+    /// The log's writer, and the lock on the log's folder. Closing the log sets this field to `None`, which unlocks the
+    /// folder. In a log without a writer thread, a `Driver` runs the writer, and dropping the `Driver` also sets the
+    /// field to `None`.
     seated: Mutex<Option<Seated>>,
     /// The callbacks that are still to be called, in the order of the operations. The method `answer` calls them, and
     /// only in a thread that holds no lock of the log.
@@ -123,15 +124,15 @@ impl Runner {
     /// the channel `shown`. The caller may hold a lock, because no callback is called here.
     pub(crate) fn wait_until_shown(&self, shown: &Receiver<()>) {
         match self {
-            // Nothing is ever sent: the writer thread drops the sender.
+            // No value is ever sent on this channel. `recv` returns when the writer thread drops the sender.
             Self::Thread { .. } => drop(shown.recv()),
             Self::Owner { seat, .. } => seat.work_off(0),
         }
     }
 
-    /// Runs the writer until the queue is within its limit, and then calls the callbacks. If operations are
-    /// left, wakes the driver to do them. Does nothing if the log has its own thread. The caller must hold
-    /// no lock.
+    /// Runs the writer until the queue is within its limit, and then calls the callbacks of the finished operations. If
+    /// operations are left, calls `wake`, so that the code that opened the log runs the writer. Does nothing if the log
+    /// has its own thread. The caller must hold no lock.
     pub(crate) fn attend(&self) {
         let Self::Owner { seat, wake, queue_ops_max } = self else { return };
         seat.work_off(*queue_ops_max);
@@ -141,7 +142,7 @@ impl Runner {
         }
     }
 
-    /// Does all queued operations in the thread of a caller that must wait for them. Does nothing if the log
+    /// Runs all queued operations in the calling thread, for a caller that must wait for them. Does nothing if the log
     /// has its own thread. The caller must hold no lock.
     pub(crate) fn work_off(&self) {
         if let Self::Owner { seat, .. } = self {
@@ -168,9 +169,8 @@ impl Runner {
         }
     }
 
-    /// Returns whether dropping the last handle closes the log. The result is `false` for a log without its
-    /// own thread, which closes only when its owner runs the writer once more. In that case this method also
-    /// wakes the owner.
+    /// Returns whether dropping the last handle closes the log. The result is `false` if the log has no thread of its
+    /// own. Such a log closes only when its owner runs the writer once more, so this method also wakes the owner.
     pub(crate) fn closes_on_drop(&self) -> bool {
         match self {
             Self::Thread { .. } => true,
@@ -198,8 +198,8 @@ impl Seat {
             if let Some(result) = &syncing {
                 something.recv(result);
             }
-            // The thread only waits here and does not take an operation. The method `turn` takes the operations from
-            // the queue, while the writer is locked.
+            // `ready` waits until a channel has a message, but does not receive it. The queued operations are received
+            // below, by `turn`, which holds the writer's lock.
             match due {
                 None => drop(something.ready()),
                 Some(wait) => drop(something.ready_timeout(wait)),
@@ -210,8 +210,8 @@ impl Seat {
         }
     }
 
-    /// Returns the time until the next sync is due, and the channel that will deliver the result of the
-    /// running sync.
+    /// Returns the time until the next sync is due, and the channel for the result of the sync that is in progress, if
+    /// there is one.
     fn syncs(&self) -> (Option<Duration>, Option<Told>) {
         let seated = self.seated.lock();
         let Some(Seated { writer, .. }) = &*seated else { return (None, None) };
@@ -234,8 +234,8 @@ impl Seat {
         let goes_on = writer.turn();
         self.answers.lock().extend(writer.take_answers());
         let gone = if goes_on { None } else { seated.take() };
-        // The writer is dropped only after the lock is released, because dropping the writer may drop values
-        // that belong to callers.
+        // If the log's writer has ended, `gone` holds it. It is dropped only after the lock (`seated`) is released,
+        // because dropping the writer may drop values that belong to callers.
         drop(seated);
         drop(gone);
         goes_on

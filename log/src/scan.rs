@@ -26,7 +26,7 @@ use crate::format::{Batch, HEADER_BYTES, MAGIC, RawHeader};
 /// and allocating one takes longer than the read itself.
 pub(crate) const READ_CHUNK_BYTES: usize = BUFFER_BYTES;
 
-/// The entry and the offset that must come next.
+/// The Raft index and the first offset that the next batch must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Next {
     pub index: RaftIndex,
@@ -54,7 +54,8 @@ pub(crate) struct Cursor<'a> {
     file: &'a dyn DiskFile,
     position: u64,
     end: u64,
-    /// The entry and the offset that must come next. If `None`, the first batch may have any index and offset.
+    /// The index and the offset that the next batch must have. If `None`, the first batch may have any index and
+    /// offset.
     next: Option<Next>,
     chunk_bytes: usize,
     buffer: Bytes,
@@ -216,16 +217,15 @@ pub(crate) fn read_rest(file: &dyn DiskFile, position: u64, end: u64) -> io::Res
 /// A good batch that was found after damaged bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found {
-    /// The number of bytes from the start of the damage to the batch.
+    /// The number of bytes from the start of the damage to the start of the good batch that follows it.
     pub at: usize,
-    /// The number of bytes from the start of the damage to the end of the batch.
+    /// The number of bytes from the start of the damage to the end of the good batch that follows it.
     pub end: usize,
-    /// The entry and the offset with which the batch begins.
+    /// The batch's Raft index and first offset.
     pub next: Next,
-    /// The entry and the offset that must follow the batch.
+    /// The entry index and the offset with which the next batch must begin.
     pub after: Next,
-    /// The number of bytes directly before the batch that may not yet have been synced when the batch was
-    /// written.
+    /// When this batch was written, up to this many bytes directly before it were not yet synced.
     pub unsynced: u32,
 }
 
@@ -235,8 +235,8 @@ pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     if let Some(found) = good_at(rest, from, from, next) {
         return Some(found);
     }
-    // If the header of the broken batch is intact, it says where the next batch begins. That position is tried first,
-    // so that payloads that look like batches are not mistaken for batches.
+    // If the header of the broken batch is intact, it says where the next batch begins (`behind`). That position is
+    // tried first, because a byte-by-byte search could mistake a record's payload for a batch.
     let head = rest.get(from..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>());
     let behind = head
         .and_then(RawHeader::read)
@@ -249,7 +249,8 @@ pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     memchr::memmem::find_iter(searched, &MAGIC).find_map(|at| good_at(rest, from + at, from, next))
 }
 
-/// Returns whether a good batch in `rest` proves that the damaged bytes at the start of `rest` had been durable.
+/// Returns whether the damaged bytes at the start of `rest` had once been synced. An intact batch later in `rest` can
+/// prove this, because its header says how many bytes before it were not synced yet.
 pub(crate) fn is_vouched_for(rest: &[u8], mut next: Next) -> bool {
     let mut from = 0;
     while let Some(found) = next_good(rest, from, next) {
@@ -267,8 +268,9 @@ fn good_at(rest: &[u8], at: usize, broken_at: usize, next: Next) -> Option<Found
     let end = at + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
-    // The size of the damage limits how many entries can be missing before this batch. The limit is raised
-    // by one, because a log may begin with entry 1 although entry 0 was expected.
+    // Each entry takes at least `HEADER_BYTES`, so the size of the damaged range (`broken_at..at`) limits how many
+    // entries can be missing before this batch. One more is allowed, because a log may begin with entry 1 instead of
+    // entry 0.
     let skippable = (at - broken_at) / HEADER_BYTES + 1;
     let plausible = skipped <= skippable as u64 && header.base_offset >= next.offset;
     let good = plausible && raw.vouches_for(head, rest.get(at + HEADER_BYTES..end)?);

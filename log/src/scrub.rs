@@ -1,13 +1,12 @@
 //! Checks sealed segments for damage by reading them completely, one per call. The aim is to find damage
 //! while other replicas still have the data.
 //!
-//! Each segment is removed from the system's cache before it is read, because cached data does not show
-//! whether the disk is intact. It is removed again afterwards, so that it does not displace data that
-//! clients read. Damage is handled like damage that a reader finds: the damaged bytes are copied to a
-//! file, the log remembers the damage ([`Log::has_found_damage`]), and the next opening of the log
-//! reports it. If the disk returns no bytes at all (a lost sector), the error is only reported, because
-//! a person has to replace the disk. The open segment is not checked here, because it is read every time
-//! the log is opened.
+//! Each segment is evicted from the page cache before it is read, because cached data does not show whether the disk is
+//! intact. The segment is evicted again afterwards, so that it does not displace data that clients read. Damage is
+//! handled like damage that a reader finds: the damaged bytes are copied to a file, the log remembers the damage
+//! ([`Log::has_found_damage`]), and the next opening of the log reports it. If the disk returns no bytes at all (a lost
+//! sector), the error is only reported, because a person has to replace the disk. The open segment is not checked here,
+//! because it is read every time the log is opened.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +20,7 @@ use crate::report::Damage;
 /// The result of checking one segment for damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// The first entry of the segment. Pass it to `scrub_next` to check the next segment.
+    /// The index of the segment's first entry. Pass it to `scrub_next` to check the next segment.
     pub first: RaftIndex,
     /// The size of the segment in bytes, before compression.
     pub bytes: u64,

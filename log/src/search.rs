@@ -18,8 +18,8 @@ use crate::state::Shared;
 /// The number of records of each topic.
 pub type TopicCounts = BTreeMap<String, u64>;
 
-/// A range of the log within which timestamps never decrease. A log begins with one such range. A new range
-/// begins whenever the timestamps go back, because a clock was found to be ahead.
+/// A range of the log within which timestamps never decrease. A log begins with one such range. A new range begins
+/// whenever the timestamps go back. They do so after a clock was found to be ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// The first offset of the range. The range ends where the next one begins.
@@ -32,11 +32,10 @@ pub struct Times {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan: it remembers which
-/// blocks of the current segment have a wanted topic. Finding these blocks means checking all topics of
-/// the segment, which is only worthwhile if wanted topics are rare. So the search begins to remember
-/// blocks only after it has met a block without a wanted topic. If only one topic is wanted, its blocks
-/// are looked up in the index and remembered right away.
+/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches a list of the
+/// current segment's blocks that have a wanted topic. Building the list means checking all topics of the segment, which
+/// pays off only if few blocks match. So the list is built only after the search has met a block that does not match.
+/// If just one topic is wanted, the list is read from the index right away.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
     wanted: &'a (dyn Fn(&str) -> bool + Sync),
@@ -45,9 +44,9 @@ pub struct TopicSearch<'a> {
     known: Option<Known>,
 }
 
-/// The cached list of the blocks in a segment that have a wanted topic. `upto` is the offset at which
-/// the segment ended when the list was built. The list is built again if a search goes past `upto`, or
-/// if more damage has been found.
+/// A cached list for one segment: the blocks that contain a wanted topic. `upto` is the offset at which the segment
+/// ended when the list was built. The list is built again if a search goes past `upto`, or if more damage has been
+/// found.
 struct Known {
     segment: SegmentName,
     damages: usize,
@@ -131,7 +130,8 @@ impl Shared {
             }
             let at = from.max(segment.base_offset);
             if let Inside::Open(index) = &*segment.inside.read() {
-                // Later batches are not written yet, and so are not in the index.
+                // If nothing is found in the open segment, return the offset at which its index ends. Later batches are
+                // not written or indexed yet, so they may still match.
                 let found = ask(&segment, index, at).unwrap_or(index.summary().end_offset);
                 return found.max(at).min(to.max(from));
             }
@@ -305,12 +305,12 @@ impl Shared {
     }
 }
 
-/// Returns the age of each segment in microseconds. The age is the time that the later segments cover,
-/// plus the pauses between segments (see `pause_us`).
+/// Returns the age of each segment in microseconds. A segment's age is the sum of the time spans of all later segments
+/// and of the pauses before those segments. A very long pause counts only as `PAUSE_US_MAX`.
 fn ages_us(summaries: &[Summary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
-    // `age_us` is the time span that the later segments cover. `next_us` is the time at which those segments
-    // begin, or `None` if they have no records.
+    // The loop goes from the newest segment to the oldest. `age_us` is the time span that the segments visited so far
+    // cover. `next_us` is the time at which the oldest of them begins, or `None` if they have no records.
     let (mut age_us, mut next_us) = (0, None);
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
         if summary.begins_us > 0 {

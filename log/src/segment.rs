@@ -2,10 +2,10 @@
 //! that is kept in memory.
 //!
 //! The name is the offset of the segment's first record in twenty digits, so that names sort in the order of the log.
-//! If a segment begins with entries that have no records, its name is the offset of the next record. If the previous
-//! segment has the same offset, the number of the new segment's first entry is added to its name:
-//! `00000000000000000042-00000000000000001337.log`. So no two segments have the same name, and the names still sort in
-//! the order of the log.
+//! If a segment begins with entries that have no records, its name is the offset of the next record. A new segment can
+//! therefore have the same offset as the previous one. The new segment's name then also contains the Raft index of its
+//! first entry: `00000000000000000042-00000000000000001337.log`. So no two segments have the same name, and the names
+//! still sort in the order of the log.
 //!
 //! The last segment is *open*: the writer thread appends to it, and its index is in memory. All others are *sealed*:
 //! their content never changes, and only a [`Summary`] of each is kept in memory. Their files may be compressed.
@@ -38,7 +38,8 @@ impl SegmentName {
     /// The name of the first segment of a log.
     pub(crate) const BEGIN: Self = Self { offset: Offset(0), index: None };
 
-    /// Returns the name of a segment that begins with `offset` and `index` and follows the one named `before`.
+    /// Returns the name for a segment whose first entry has `offset` and `index`. `before` is the name of the previous
+    /// segment.
     pub(crate) fn after(before: Option<Self>, offset: Offset, index: RaftIndex) -> Self {
         let taken = before.is_some_and(|before| before.offset >= offset);
         Self { offset, index: taken.then_some(index) }
@@ -86,13 +87,13 @@ pub(crate) enum Inside {
     Sealed(Summary),
 }
 
-/// A segment. It is shared by the state, the writer thread and the readers.
+/// A segment. It is shared by `LogState`, the writer thread and the readers.
 pub(crate) struct Segment {
     pub name: SegmentName,
     pub path: PathBuf,
     pub base_offset: Offset,
-    /// The first entry. It is final only when the segment has its first batch, because an empty log accepts any first
-    /// entry.
+    /// The index of the segment's first entry. It may change until the first batch is appended, because an empty log
+    /// may begin at any index.
     first_index: AtomicU64,
     /// The file, once the writer thread has created it. Until then every batch is in memory.
     file: OnceLock<Arc<dyn DiskFile>>,
@@ -145,11 +146,11 @@ impl Segment {
     }
 
     pub(crate) fn first_index(&self) -> RaftIndex {
-        // The value is written and read under the state's lock.
+        // `Relaxed` is enough, because the value is written and read under the lock on the log's state.
         RaftIndex(self.first_index.load(Ordering::Relaxed))
     }
 
-    /// Sets the first entry of an empty segment.
+    /// Sets the index at which the entries of an empty segment will begin.
     pub(crate) fn begin_at(&self, index: RaftIndex) {
         self.first_index.store(index.0, Ordering::Relaxed);
     }

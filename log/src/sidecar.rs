@@ -24,7 +24,7 @@ pub(crate) fn write(disk: &dyn Disk, segment: &Path, index: &SegmentIndex) {
     }
 }
 
-/// Reads the index of a segment from its sidecar. Returns `None` if the sidecar is missing or damaged.
+/// Reads the index of a segment from its index file (the sidecar). Returns `None` if the sidecar is missing or damaged.
 ///
 /// The index also lists the damaged stretches of the segment. The sidecar stores only the names of the files that hold
 /// the damaged bytes. The returned index has their full paths.

@@ -18,17 +18,18 @@ use std::sync::Arc;
 
 use crate::disk::{Disk, DiskFile, write_all_at};
 
-/// The distance between the slots in bytes: a page of memory or disk.
+/// The distance between the file's two slots in bytes. It is one page, so that a torn page cannot damage both.
 const SLOT_STRIDE: u64 = 4096;
 
 const MAGIC: [u8; 4] = *b"AKS1";
 const HEADER_BYTES: usize = 20;
 
-/// The position in a slot of the first byte that the checksum covers.
+/// The checksum covers a slot's bytes from this position on.
 const CRC_FROM: usize = 8;
 
-/// The maximum length of the value in a slot, in bytes. This is enough for a vote of 64 bytes, or for the last
-/// acknowledged entry together with the caller's committed position of 64 bytes.
+/// The maximum length of the value in a slot, in bytes. It is enough for a Raft vote of 64 bytes. It is also enough for
+/// the value in the file `committed`, which identifies the last acknowledged entry and holds up to 64 bytes that were
+/// passed to `Log::save_committed`.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 256;
 
 /// A small value in a file with two slots, which are written in turn.
@@ -40,7 +41,7 @@ pub(crate) struct Slots {
     is_durable: bool,
 }
 
-/// The result of opening a file with two slots.
+/// The result of opening a file that stores a small value in two alternating slots.
 pub(crate) enum Opened {
     Value(Slots),
     Missing,
@@ -128,7 +129,7 @@ impl Slots {
         write_all_at(&*self.file, &mut [IoSlice::new(&bytes)], sequence % 2 * SLOT_STRIDE)
     }
 
-    /// Makes the last value durable.
+    /// Makes the value that was written last durable.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
         self.file.sync()?;
         self.is_durable = true;

@@ -47,14 +47,14 @@ pub struct Bounds {
     pub start_offset: Offset,
     /// The next offset to be written.
     pub end_offset: Offset,
-    /// The last entry that was acknowledged.
+    /// The last entry that the log has acknowledged to its caller as written.
     pub flushed: Option<RaftIndex>,
-    /// The last entry that was given to the file system.
+    /// The last entry that was written to a file. It may not be synced yet.
     pub written: Option<RaftIndex>,
     /// The number of bytes that all segments take on disk (after compression), plus the bytes that wait to be written.
     /// Preallocated space is not counted. [`verify`](crate::verify()) reports the size before compression.
     pub bytes: u64,
-    /// The part of `bytes` that is on the disk.
+    /// The number of bytes that all segments take on disk. Unlike `bytes`, it excludes data that is not written yet.
     pub stored_bytes: u64,
 }
 
@@ -75,11 +75,11 @@ pub(crate) struct Marks {
     pub vote: Option<Vec<u8>>,
 }
 
-/// How far the caller has committed, in the caller's own format. The writer saves it in the file `committed`.
+/// The commit position, as bytes that only the log's caller interprets. The writer saves it in the file `committed`.
 #[derive(Debug, Default)]
 pub(crate) struct CommittedHint {
     pub bytes: Option<Vec<u8>>,
-    /// Whether the bytes are not yet saved in the file `committed`.
+    /// Whether `bytes` has changed since it was last saved in the file `committed`.
     pub is_new: bool,
 }
 
@@ -278,7 +278,7 @@ impl LogState {
         let index = batch.header.index;
         let too_long =
             self.planned_bytes + HEADER_BYTES as u64 + batch.body.len() as u64 > segment_bytes;
-        // Timestamps must not decrease within a segment, because searches rely on it.
+        // Timestamps must not decrease within a segment, because searches by time rely on their order.
         let falls = batch.header.kind == BatchKind::Records
             && batch.header.first_time_us < self.last_time_us;
         let full = self.planned_bytes > 0 && (too_long || falls);

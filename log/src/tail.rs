@@ -27,7 +27,8 @@ impl Tail {
         self.batches.push_back(batch);
     }
 
-    /// Removes the oldest written batches until at most `bytes_max` bytes are left.
+    /// Removes the oldest batches until at most `bytes_max` bytes are left. Batches after the entry `written` are kept,
+    /// because they are not in the segment file yet.
     pub(crate) fn shrink(&mut self, written: Option<RaftIndex>, bytes_max: usize) {
         while self.bytes > bytes_max {
             match self.batches.front() {
@@ -55,8 +56,8 @@ impl Tail {
         (skipped < self.batches.len()).then(|| self.batches.range(skipped..))
     }
 
-    /// Returns the batches, starting with the batch that holds `offset`. Returns `None` if the batches in memory
-    /// begin later.
+    /// Returns the batches in memory, starting with the batch that holds `offset`. Returns `None` if that batch is not
+    /// in memory.
     pub(crate) fn since_offset(&self, offset: Offset) -> Option<impl Iterator<Item = &Batch>> {
         if offset < self.batches.front()?.header.base_offset {
             return None;

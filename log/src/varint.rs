@@ -27,7 +27,7 @@ impl<'a> Varints<'a> {
         None
     }
 
-    /// Returns the next bytes, which are preceded by their length.
+    /// Reads a length, and then returns that many bytes.
     pub(crate) fn sized(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.next()?).ok()?;
         let (sized, rest) = self.bytes.split_at_checked(len)?;

@@ -36,9 +36,9 @@ use crate::segment::SegmentName;
 use crate::slots::{Opened, Slots};
 use crate::state::Bounds;
 
-/// The maximum number of times that a small file (such as `vote`) is read before it is reported as
-/// damaged. A read can fail because a broker is writing to the file. But the broker writes only one of
-/// the file's two slots at a time, so a later read succeeds unless the file is really damaged.
+/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. A read can
+/// fail because a broker is writing to the file at that moment. The file has two slots for its value, and the broker
+/// writes only one at a time. So a later read succeeds unless the file is really damaged.
 const SLOT_READS_MAX: usize = 3;
 
 /// The maximum number of attempts to check a folder. The check is repeated if it finds problems while a
@@ -53,11 +53,11 @@ pub struct Entry {
     pub index: RaftIndex,
     /// Raft term.
     pub term: Term,
-    /// The kind of the body.
+    /// What the entry holds, such as records or a command.
     pub kind: BatchKind,
     /// Offset of the first record.
     pub base_offset: Offset,
-    /// The number of offsets that the entry takes.
+    /// The number of offsets that the entry uses, one for each record.
     pub records: u32,
     /// The length of the body in bytes.
     pub body_bytes: u32,
@@ -116,9 +116,9 @@ pub struct Problem {
     pub position: u64,
     /// The number of affected bytes.
     pub bytes: u64,
-    /// The first affected entry and offset.
+    /// The index of the first affected entry, and the first affected offset.
     pub from: (RaftIndex, Offset),
-    /// The entry and the offset from which the log is correct again, if there are any.
+    /// The index and the offset from which the log is intact again; `None` if no such point is known.
     pub resume: Option<(RaftIndex, Offset)>,
 }
 
@@ -152,9 +152,10 @@ impl fmt::Display for Problem {
 /// The result of checking a log's folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// Where the log begins and ends; `flushed` is the last acknowledged entry according to the file `committed`.
+    /// Where the log begins and ends; `bounds.flushed` is the last acknowledged entry, as recorded in the log's file
+    /// named `committed`.
     pub bounds: Bounds,
-    /// The committed position that the log's caller saved last, in the caller's own format.
+    /// The committed position that was last passed to `Log::save_committed`. The log does not interpret these bytes.
     pub committed: Option<Vec<u8>>,
     /// How many segments there are.
     pub segments: usize,
@@ -225,7 +226,8 @@ impl Marks {
     fn read(disk: &dyn Disk, dir: &Path) -> Self {
         let value = |name| match read_slots(disk, &dir.join(name)) {
             Ok(Opened::Value(slots)) => slots.value().to_vec(),
-            // `small_files` reports a file that cannot be read. Here its value counts as unknown.
+            // An unreadable file gives an empty value, which means "unknown". The file is reported elsewhere, by the
+            // function `small_files`.
             _ => Vec::new(),
         };
         Self { purged: decode_point(&value("purged")), hint: Hint::decode(&value("committed")) }
@@ -236,7 +238,7 @@ impl Marks {
 pub struct Entries<'a> {
     disk: &'a dyn Disk,
     dir: PathBuf,
-    /// The last purged and the last acknowledged entry, as they were before the folder was listed.
+    /// The last purged and the last acknowledged entry. Both were read before the segment files were listed.
     marks: Marks,
     segments: VecDeque<SegmentName>,
     /// The entries and problems of the segment that was read last. Segments are read one at a time.
@@ -258,7 +260,7 @@ impl fmt::Debug for Entries<'_> {
 }
 
 impl<'a> Entries<'a> {
-    /// Begins to walk through a log's folder.
+    /// Opens a log's folder to read its entries one after another.
     ///
     /// # Errors
     /// When there is no log, or its folder cannot be listed.
@@ -287,7 +289,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// Returns the entry and the offset with which the log would continue.
+    /// Returns the index and the offset that the next entry of the log would have.
     fn end(&self) -> Next {
         self.next.unwrap_or(Next { index: RaftIndex(0), offset: Offset(0) })
     }
@@ -360,18 +362,18 @@ impl<'a> Entries<'a> {
         acknowledged.is_none_or(|point| point.index < next.index) && !is_vouched_for(rest, next)
     }
 
-    /// Adds a good batch, and compares it with the entry that was expected.
+    /// Records an undamaged batch, and checks that it has the expected index and offset.
     fn take(&mut self, path: &Path, position: u64, batch: &Batch) {
         let entry = Entry::of(batch);
         let begins = Next { index: entry.index, offset: entry.base_offset };
-        // Purged entries may be missing or have gaps.
+        // Purged entries are not checked, because any of them may already have been deleted.
         let is_purged = self.marks.purged.is_some_and(|point| entry.index <= point.index);
         if is_purged {
             return;
         }
         let expected = match (self.next, self.last) {
-            // A log that was never purged must begin at offset 0. Its first entry may have any index, provided that
-            // the first segment is present.
+            // A log that was never purged must begin at offset 0. If this file is the log's very first segment
+            // (`is_begin`), its first entry may have any Raft index. Otherwise index 0 is expected.
             (None, None) if self.found.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
                 let is_begin = name == Some(SegmentName::BEGIN);

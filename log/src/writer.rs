@@ -68,9 +68,9 @@ pub(crate) struct Writer {
     pub allocated: u64,
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
-    /// The number of bytes that the open segment held when the log was opened. These bytes may not be
-    /// durable, so they are written again before the first sync. It does no harm if the segment is shorter
-    /// by then, or if another segment is open, because the file's current bytes are written back unchanged.
+    /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
+    /// are written again before the first sync. By then the segment may be shorter, or another segment may be open.
+    /// That is harmless, because the rewrite only reads the file's current bytes and writes them back.
     pub found: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
@@ -82,7 +82,8 @@ pub(crate) struct Writer {
     /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
     /// in a caller's thread.
     pub slow_until_us: u64,
-    /// Whether the file `committed` is out of date, because the field `hint` has a newer acknowledged entry.
+    /// Whether the file `committed` is out of date: the field `hint` holds a newer acknowledged entry than the file
+    /// does.
     pub hint_is_old: bool,
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<Planned>,
@@ -94,7 +95,7 @@ pub(crate) struct Writer {
     /// the next sync.
     pub syncing: Option<Syncing>,
     pub wanting: Vec<Done>,
-    /// The callbacks of finished operations. They are collected here so that the writer's runner can call
+    /// The callbacks of finished operations. They are collected here so that the code that runs the writer can call
     /// them later. `None` if the writer calls them itself.
     pub held: Option<Vec<Finished>>,
 }
@@ -137,7 +138,8 @@ impl Writer {
         self.held = Some(Vec::new());
     }
 
-    /// Returns the callbacks that were kept, in order.
+    /// Removes and returns the callbacks that the writer has collected instead of calling them (see `hold_answers`).
+    /// They are in order.
     pub(crate) fn take_answers(&mut self) -> Vec<Finished> {
         self.held.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -216,7 +218,7 @@ impl Writer {
     }
 
     fn save_vote(&mut self, vote: &[u8]) -> io::Result<()> {
-        // The operations before the vote were flushed, so they are as durable as the options require.
+        // Only the vote needs a sync here. Earlier operations are already as durable as the log's options require.
         self.vote.write(vote)?;
         self.vote.sync()
     }
@@ -249,9 +251,9 @@ impl Writer {
         }
     }
 
-    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], this is written to the file
-    /// `committed` here, before the callers get their answers. Otherwise, the file is written after the answers: when
-    /// the queued operations are done, or with the next operation.
+    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], writes `last` to the file
+    /// `committed` at once, before the callers get their answers. In the other modes, the callers are answered first.
+    /// The file is then written when the queued operations are done, or with the next operation.
     fn acknowledge(&mut self, last: Point) {
         self.hint.acknowledged = Some(last);
         self.hint_is_old = true;
@@ -269,8 +271,8 @@ impl Writer {
         }
     }
 
-    /// Copies the committed position that the caller saved last into the field `hint`. Returns `false` if the caller
-    /// has saved no new position.
+    /// Copies the latest commit position (from `Log::save_committed`) into `hint`, which is later written to the file
+    /// `committed`. Returns `false` if there is no new position.
     fn take_committed(&mut self) -> bool {
         let mut committed = self.shared.committed.lock();
         if committed.is_new {
@@ -360,7 +362,8 @@ impl Writer {
         }
     }
 
-    /// Adds written batches to the index of the segment, so that the copies in memory can be dropped.
+    /// Adds written batches to the index of the segment, so that they can be read from the file and need not stay in
+    /// memory.
     fn publish(&self, run: &[Planned]) {
         if let Inside::Open(index) = &mut *self.open.inside.write() {
             for write in run {
@@ -407,7 +410,8 @@ impl Writer {
         let Inside::Open(index) = &*inside else { return Ok(()) };
         let summary = *index.summary();
         let sealed = std::mem::replace(&mut *inside, Inside::Sealed(summary));
-        // The index is put into the cache first, so that readers need not wait until the index file is written.
+        // The index is put into the cache (`indexes`) first, so that readers need not wait until the index file
+        // (`sidecar`) is written.
         if let Inside::Open(index) = sealed {
             let index = Arc::new(index);
             self.shared.indexes.put(&self.open, index.clone());

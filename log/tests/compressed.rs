@@ -174,7 +174,7 @@ fn size(disk: &MemoryDisk, path: &std::path::Path) -> u64 {
     disk.contents(path).map_or(0, |bytes| bytes.len() as u64)
 }
 
-/// A flipped bit destroys at most the batches of its block. A read never returns a changed batch.
+/// A flipped bit destroys at most the batches in one compressed block. A read never returns a changed batch.
 #[test]
 fn damage_costs_its_block_at_most_and_is_told() {
     let (healthy, stored) = compressed();
@@ -318,8 +318,8 @@ fn a_closed_log_compresses_nothing() {
     assert_eq!(disk.take_trace().len(), 0);
 }
 
-/// If a broker restarts within its process, the previous instance of its log may still be
-/// compressing a segment.
+/// If a broker restarts without ending its process, the old `Log` may still be compressing a segment when the new one
+/// is opened. So the two must use different temporary files.
 #[test]
 fn two_logs_of_one_folder_do_not_write_to_one_file() {
     let disk = MemoryDisk::new();

@@ -15,7 +15,8 @@ use aklight_log::{
 };
 use support::*;
 
-/// The answers in order: the name of each operation, and whether it succeeded.
+/// The results of log operations, in the order in which they finished. Each holds the id that the test gave to the
+/// operation, and whether the operation succeeded.
 #[derive(Clone, Default)]
 struct Answers(Arc<Mutex<Vec<(u64, bool)>>>);
 

@@ -312,7 +312,7 @@ fn a_missing_segment_is_reported_and_gone_around() {
         let known = || log.last_damage().map(|damage| (damage.from, damage.resume));
         assert_eq!(known(), Some((lost.from, lost.resume)), "without segment {gone}");
         if gone > 0 {
-            // The damage outlasts the segment before it.
+            // The log still reports the damage after the entries before it are purged.
             support::purge(&log, lost.from_index.0 - 1).expect("purged");
             assert_eq!(known(), Some((lost.from, lost.resume)), "without segment {gone}");
         }
@@ -371,8 +371,9 @@ fn an_unfinished_write_is_cut_off_and_not_called_damage() {
 fn a_hole_before_what_vouches_for_it_is_damage_even_without_the_hint() {
     let (disk, batches) = filled();
     let path = segment_paths(&disk).pop().expect("some");
-    // This damages the first batch of the open segment. That batch was synced before the later batches were
-    // written, so their headers prove that it had been durable.
+    // This damages the first batch of the open segment. The header of each batch says how much of the log was synced
+    // when the batch was written. So the later headers prove that the first batch had been durable, and that this is
+    // damage and not a write torn by a crash.
     disk.flip_bit(&path, 300);
     for slot in [0, 4096] {
         disk.flip_bit(&dir().join("committed"), (slot + 5) * 8);
@@ -450,8 +451,8 @@ fn an_empty_log_behind_a_purge_survives_a_torn_first_write() {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
-        // The file `purged`, which names the last purged entry, is written. But the new segment after that
-        // entry is not created.
+        // The next purge fails halfway. It writes the file `purged`, which names the last purged entry, but it does not
+        // create the new segment that follows this entry.
         disk.fail("sync", FIRST_BEHIND_5, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
         let killed = disk.kill();
@@ -475,8 +476,8 @@ fn an_empty_log_behind_a_purge_survives_a_torn_first_write() {
     assert!(torn > 5, "{torn}");
 }
 
-/// Appends entries of term 2 to the log, and opens it after a power loss. The entries of term 1
-/// that were cut off earlier must not reappear after the new ones.
+/// Appends entries of term 2 to the log, simulates a power loss, and opens the log again. The entries of term 1 that
+/// were cut off earlier must not reappear after the new ones.
 fn check_cut_stays(disk: &MemoryDisk, options: &LogOptions, seed: u64) {
     let (log, _) = open(disk, options.clone());
     let next = log.bounds().last.map_or(0, |(_, last)| last.0 + 1);
@@ -510,7 +511,7 @@ fn a_truncation_that_was_not_synced_stays_where_no_append_waits_for_a_sync() {
         assert!(truncate(&log, Some(0)).is_err());
         let mut disk = disk.kill();
         if seed % 2 == 0 {
-            // The log is opened once more, and the process dies before its sync.
+            // The log is opened once more, but the sync during the opening fails, and the process dies.
             disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
             let opened =
                 Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
@@ -569,8 +570,8 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
 fn what_is_truncated_behind_a_purge_past_the_end_ends_with_what_was_purged() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
-    // The file `purged`, which names the last purged entry, is written. But the segment after that
-    // entry is not created.
+    // The failed sync interrupts the purge. The file `purged`, which names the last purged entry, is written, but the
+    // segment after that entry is not created.
     disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
     log.close();
@@ -615,7 +616,7 @@ fn a_tail_cut_before_the_purge_is_set_aside_and_not_gone_on_in() {
     log.close();
     let path = dir().join(FIRST);
     let size = disk.contents(&path).expect("there").len();
-    // This leaves the entries 0 to 3, and a part of the next one.
+    // Truncate the file so that it holds the entries 0 to 3, and a part of entry 4.
     disk.cut(&path, size * 4 / 10 + 100);
     for round in 0..2 {
         let (log, report) = open(&disk, small());

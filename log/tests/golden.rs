@@ -38,7 +38,8 @@ impl Script {
         self.log.as_ref().expect("the script opens the log first")
     }
 
-    /// Returns a batch that takes one offset. Only the length of its body matters here.
+    /// Returns a batch of one record, whose body is `bytes` filler bytes. Its index is the log's next index plus
+    /// `ahead`.
     fn batch(&self, ahead: u64, bytes: usize) -> Batch {
         let last = self.log().bounds().last;
         Batch::new(
@@ -189,9 +190,9 @@ fn every_script_does_to_the_disk_what_it_says() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // If an append does not wait for a sync, the file `committed` may be written either by the log's thread
-        // or by the next operation. Both are correct, but the script shows only the usual case, so a run that
-        // differs is repeated.
+        // If an append does not wait for a sync, the file `committed` may be written either by the log's thread or by
+        // the next operation. Both are correct, but the script's expected output shows only the usual case. So a run
+        // with different output is repeated.
         let mut said = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
             if said != script {

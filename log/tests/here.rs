@@ -138,8 +138,8 @@ fn record(index: u64) -> Vec<Batch> {
     vec![records(index, 1, 1, 10)]
 }
 
-/// Appends until an append is written in this thread. That happens when the log's own thread is
-/// idle. Returns the next index.
+/// Appends entries until the log writes one directly in the calling thread. The log does so when its writer thread is
+/// idle. Returns the index for the next entry.
 fn settle(log: &Log, answers: &Answers) -> u64 {
     let mut next = 0;
     until("the caller writes", || {
@@ -194,8 +194,8 @@ fn what_comes_while_the_thread_is_at_work_waits_behind_it_and_order_is_kept() {
     for number in [0, first, first + 1, first + 2] {
         assert!(!answers.is_from_here(number), "the log's thread answers");
     }
-    // The writer thread is still busy for a moment after its last answer. So the test appends until an
-    // append is written in this thread again.
+    // The writer thread is still busy for a moment after its last answer. So the test keeps appending until the log
+    // again writes directly in the calling thread.
     let mut next = first + 3;
     until("the thread is done, and writes are made here again", || {
         log.append_here(record(next), answers.done(next)).expect("taken");
@@ -272,7 +272,8 @@ fn nobody_waits_for_a_sync_by_which_nothing_is_acknowledged() {
     for index in 1..4 {
         append(&log, record(index)).expect("written while the disk is busy");
     }
-    // A caller that needs durable data waits for a sync that begins after the data was written.
+    // Unlike `append` here, `save_checkpoint` needs the entries to be durable. So it must wait for a sync that begins
+    // after they were written.
     let saving = log.clone();
     let checkpoint =
         std::thread::spawn(move || saving.save_checkpoint(RaftIndex(3), b"state".to_vec()));
@@ -337,7 +338,7 @@ fn a_disk_that_hangs_is_waited_for() {
 fn vouched(disk: &MemoryDisk, log: &Log, at: usize) -> u64 {
     let batches = read_good(log);
     let position: u64 = batches[..at].iter().map(|batch| batch.header.stored_len()).sum();
-    // A batch can be read before it is written to the disk.
+    // The log can return a batch from memory before the batch is on the disk, so wait for the write.
     let mut bytes = Vec::new();
     until("the batch is written", || {
         bytes = disk.contents(&dir().join(SEGMENT)).expect("there");

@@ -284,8 +284,8 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
         wait(|done| log.purge_to(Term(1), RaftIndex(upto), end.map(Offset), done))
     };
     let before = log.bounds();
-    // Entry 5 ends at offset 15, and entry 43 at offset 120. Only the caller knows the offsets
-    // after entry 43.
+    // Each purge has a wrong or missing end offset. Entry 5 really ends at offset 15, and entry 43 at offset 120. Entry
+    // 60 is past the log's end, so its end offset must be given.
     for (upto, end) in [(5, Some(16)), (43, Some(119)), (60, None)] {
         let refused = purge_to(upto, end).expect_err("refused");
         assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput, "{upto}");
@@ -464,8 +464,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     log.close();
     let (log, _) = open(&disk, small());
     assert_eq!(log.expired(&hour), None);
-    // Older records age as new records are appended, by the time that passes between the new records. The
-    // earlier jumps of the clock do not affect this.
+    // The age of records is computed from the timestamps of later records. So 70 appends, a minute apart, make the
+    // first records more than an hour old, despite the earlier jumps of the clock.
     for minute in 0..70 {
         wave(&log, NOW_US + minute * 60 * 1_000_000);
     }
@@ -526,8 +526,7 @@ fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_wh
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
     append(&log, vec![records(0, 1, 2, 10), records(1, 1, 2, 900)]).expect("written");
-    // The next sync fails. After that, no sync saves the two batches, unless they are written
-    // again.
+    // The next sync fails. As on Linux, a later sync then makes the two batches durable only if they are written again.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(log.save_checkpoint(RaftIndex(1), Vec::new()).is_err());
     let disk = disk.kill();
@@ -750,7 +749,7 @@ fn what_is_not_written_yet_is_not_skipped_by_topic() {
     assert!(other < Offset(8), "records without an index may match: {other}");
 }
 
-/// A disk on which the reads of the test's `reader` thread wait at a gate.
+/// A disk that blocks the reads of the test's `reader` thread while `gate` is closed.
 struct Gated {
     disk: Arc<dyn Disk>,
     gate: Arc<Gate>,

@@ -18,7 +18,7 @@ fn small_segments() -> LogOptions {
     LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
 }
 
-/// Returns `count` batches in the terms 1 to 4. Most have 2 records, and some are blank. About six
+/// Returns `count` batches in rising terms, six in each term. Most have 2 records, and some are blank. About six
 /// batches fit into a segment.
 fn batches(count: u64) -> Vec<Batch> {
     let batch = |n: u64| match n % 7 {
@@ -94,7 +94,7 @@ fn check_whole(disk: &MemoryDisk, healthy: &[Batch], what: &str) {
     assert_eq!(read_good(&open(&disk, small_segments()).0).len() as u64, next + 20, "{what}");
 }
 
-/// Fills every hole of a log, and checks the result.
+/// Repairs every damaged range of a log with entries from `healthy`, and checks the result.
 fn mend_and_check(disk: &MemoryDisk, healthy: &[Batch], what: &str) {
     let before = lacks(disk);
     assert!(!before.left.is_empty(), "{what}: there was something to mend");
@@ -122,8 +122,8 @@ fn a_loss_is_told_though_the_power_once_took_the_note_of_what_was_acknowledged()
         for batch in batches(4) {
             append(&log, vec![batch]).expect("appended");
         }
-        // The file `committed` is not synced at each acknowledgement, so the crash may leave an older
-        // version of it.
+        // The file `committed` records the last acknowledged entry. It is not synced at each acknowledgement, so the
+        // crash may leave an older version of it.
         let disk = disk.crash(seed);
         let (log, _) = open(&disk, small());
         let kept = read_good(&log);
@@ -258,8 +258,8 @@ fn an_acknowledged_end_that_is_gone_is_named_and_mended() {
                 term: Term(4),
             });
             assert_eq!(report.lost_end, expect, "cut at {left}, round {round}");
-            // The log's bounds still end at the last acknowledged entry, although that entry may be lost. Raft votes
-            // depend on this.
+            // The log's bounds still end at the last acknowledged entry, although that entry may be lost. This matters
+            // because Raft compares the last entries of logs when it votes.
             assert_eq!(log.bounds().last, Some((Term(4), RaftIndex(19))));
             lost_ends += usize::from(expect.is_some());
         }
@@ -302,9 +302,9 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
                 if opened.is_ok() {
                     assert_eq!(found, lost, "{what}");
                 }
-                // If the opening of the log was interrupted, an older version of the file `committed` may
-                // be left. It names an earlier entry as the last acknowledged one. The log can still be
-                // repaired up to that entry.
+                // If the opening of the log was interrupted, an older version of the file `committed` may be left. That
+                // version names an earlier entry as the last acknowledged one. The log can still be repaired up to that
+                // entry.
                 let Some(found) = found else { continue };
                 mend_and_check(&after, &healthy[..=found.upto_index.0 as usize], &what);
                 olds += usize::from(Some(found) != lost);
@@ -323,8 +323,8 @@ fn so_does_the_proof_that_a_place_in_the_middle_had_been_durable() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
-    // These entries are written together. So none of their headers proves that an earlier one of these
-    // entries was already durable.
+    // A batch's header records how much of the log was durable when the batch was written. These five entries are
+    // written together, so no header shows that any of the five is durable.
     append(&log, (1..6).map(|n| records(n, 1, 1, 50)).collect()).expect("appended");
     let healthy = read_good(&log);
     let start = disk.kill();
@@ -519,9 +519,8 @@ fn what_does_not_fit_is_refused_and_nothing_changes() {
     mend_and_check(&disk, &healthy, "after all that");
 }
 
-/// Tests a gap (hole) at each position of a log. The log's last entries exist on no other broker,
-/// because a later leader has replaced them. The first replaced entry may lie before, inside or after
-/// the gap.
+/// Tests the repair of a hole (a range of lost entries) at each position of a log. On the other brokers, a later leader
+/// has replaced this log's last entries. The first replaced entry may lie before, inside or after the hole.
 #[test]
 fn what_a_later_leader_replaced_around_a_hole_goes() {
     let (disk, healthy) = filled();
@@ -557,8 +556,9 @@ fn what_a_later_leader_replaced_around_a_hole_goes() {
                         before += u32::from(index < hole.from_index.0);
                         behind += u32::from(index > hole.from_index.0);
                     }
-                    // The repair replaced no entry. Either the hole is at the end of the log, or the
-                    // given entries after the hole are equal to the log's own entries.
+                    // The repair replaced no entry. In the first case below, the missing entries (`hole`) were at the
+                    // end of the log. In the second, the log's entries after `hole` already matched those that were
+                    // passed to the repair.
                     None if lacking.lost_end.is_some() => {
                         assert!(kept == committed[..kept.len()], "{what}");
                     }
@@ -721,8 +721,8 @@ fn a_truncation_is_no_loss_wherever_the_power_goes() {
                 );
                 let last = log.bounds().last.expect("some").1.0;
                 assert!((kept..20).contains(&last) && (!done || last == kept), "{kept} {step}");
-                // Other entries are appended in place of the removed ones. If some of these are
-                // lost later, that must be detected.
+                // New entries are appended in place of the removed ones. A later loss of the new entries must be
+                // detected.
                 let new = (last + 1..last + 4).map(|n| records(n, 9, 1, 10)).collect();
                 append(&log, new).expect("appended");
                 log.close();

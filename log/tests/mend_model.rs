@@ -189,9 +189,9 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     }
     match mended(&disk, &peer, known) {
         Ok(()) => {}
-        // The peer's log ends too early to fill the hole. None of the peer's entries conflicts with
-        // this log, so they do not replace the end of this log either. A broker would wait until the
-        // peer has more entries.
+        // The other broker's log (`peer`) ends too early to supply the entries that this log (`own`) has lost. It
+        // cannot replace the end of `own` either, because none of its entries conflicts with `own`. A real broker would
+        // wait until `peer` has more entries.
         Err(
             MendError::FallsShort { .. } | MendError::NoHole(_) | MendError::DoesNotFill { .. },
         ) if (peer.len() as u64) < own.len() as u64 + 1 => {
@@ -205,7 +205,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         }
     }
     let (log, report) = open(&disk, options);
-    // It does not matter if purged entries are missing.
+    // Damage is tolerated if it affects only purged entries, which are those before `start`.
     let is_clean = report.damaged.iter().all(|damage| damage.resume_index.0 <= start as u64);
     assert!(is_clean && report.lost_end.is_none(), "seed {seed}: {report:?}");
     let kept = read_good(&log);

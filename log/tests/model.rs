@@ -36,7 +36,7 @@ enum Step {
     Reopen,
     Kill,
     Crash(u64),
-    /// Simulates a power loss that is not preceded by a checkpoint.
+    /// Simulates a power loss without first making all entries durable, so the newest entries may be lost.
     Lose(u64),
     /// Appends batches, and simulates a power loss before anything is acknowledged.
     AppendAndCrash(Vec<(u32, usize)>, u64),
@@ -212,15 +212,16 @@ impl World {
             }
             Step::PurgePast(more) => {
                 let upto = model.entries.len() + usize::from(*more % 8);
-                // The log never gets the entries that a snapshot replaces, but their records take
-                // up offsets. So the model holds a batch in place of each of these entries.
+                // The entries that a snapshot replaces are never appended to the log, but their records still use up
+                // offsets. So the model gets a placeholder batch for each of these entries.
                 let stood_for = |n: usize| {
                     let body = Body { records: u32::from(*more / 8), ..Body::default() };
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
-                    // In half of the cases, the purge replaces entries that were never committed. These
-                    // entries had different records than the committed entries.
+                    // Half of the cases assume that the entries still in the log were never committed. The purge
+                    // simulates installing a snapshot, which replaces these entries with committed ones that hold other
+                    // records. So they are dropped from `after`, the expected state of the log.
                     after.entries.truncate(model.purged);
                 }
                 after.entries.extend((after.entries.len()..=upto).map(stood_for));
@@ -239,8 +240,8 @@ impl World {
         (after, done)
     }
 
-    /// Simulates a power loss and opens the log again. The log must match a prefix of the model. If the log
-    /// reports gaps within that prefix, the missing entries are restored from another broker.
+    /// Simulates a power loss and opens the log again. The log must hold a prefix of the entries in `model`. If the log
+    /// reports gaps within that prefix, they are filled from `model`, which stands in for another broker.
     fn lose(&mut self, seed: u64, mut model: Model) -> Model {
         let disk = self.disk.crash(seed);
         self.log.close();
@@ -261,7 +262,7 @@ impl World {
             let mended = mend(&disk, dir(), &runs, RaftIndex(0)).expect("mended");
             assert_eq!((mended.left, mended.lost_end), (Vec::new(), None), "{:?}", report.damaged);
         }
-        // A broker that starts again after a power loss can lead only in a new term.
+        // The next entries get a new term, because a broker must win a new election after a power loss.
         model.term += 1;
         self.settle(disk, &[model])
     }
@@ -270,8 +271,8 @@ impl World {
         self.options.fsync != Fsync::Always
     }
 
-    /// Makes all entries durable with a checkpoint, including the entries that were found when the log
-    /// was opened. Does nothing if each acknowledgement waits for a sync.
+    /// Saves a checkpoint, which syncs all entries, including those that were found when the log was opened. Does
+    /// nothing if the log syncs every entry before it acknowledges it.
     fn make_durable(&self) {
         if self.syncs_later() {
             self.log.save_checkpoint(RaftIndex(0), Vec::new()).expect("no fault was set");
@@ -283,8 +284,8 @@ impl World {
         let before = model.clone();
         let after = self.step(step, model);
         let goes_on = after.purged == before.purged && after.entries.starts_with(&before.entries);
-        // A step that removes entries syncs the remaining entries. Opening a log also syncs them if the
-        // log was cut.
+        // A step that removes entries (`!goes_on`) syncs the remaining entries. The steps in `syncs` reopen the log,
+        // which also syncs the entries if the log's last segment was truncated.
         let syncs = matches!(
             step,
             Step::Reopen | Step::Crash(_) | Step::Lose(_) | Step::AppendAndCrash(..)
@@ -348,14 +349,15 @@ impl World {
     }
 }
 
-/// Returns the states that the log may be in if a step has begun and was not acknowledged.
+/// Returns the states that the log may be in after `step` was interrupted, that is, begun but not acknowledged.
 fn between(step: &Step, before: &Model, wanted: &Model) -> Vec<Model> {
     let mut possible = vec![before.clone(), wanted.clone()];
-    // Appends and truncations may be done in part.
+    // An interrupted append or truncation may have been applied to only some of its entries.
     let (short, long) = match step {
         Step::Append(_) => (before, wanted),
         Step::Truncate(_) => (wanted, before),
-        // A purge that lowers the offsets truncates the log first.
+        // A purge past the end of the log sets a new end offset. If that is lower than the old one, the purge first
+        // truncates the log. The truncation may be interrupted too, so any prefix of the entries may remain.
         Step::PurgePast(_) => {
             let mut truncated = before.clone();
             truncated.entries.truncate(before.purged);

@@ -66,8 +66,8 @@ fn of_batch(batch: &Batch) -> Vec<Line> {
     lines.collect()
 }
 
-/// Reads all records by parts, and checks them. Returns the number of parts, and the length of the
-/// longest one.
+/// Reads each large batch one part at a time, and checks the records. Returns the number of parts, and the length of
+/// the longest one.
 fn check(log: &Log) -> (usize, usize) {
     let bounds = log.bounds();
     let batches =
@@ -175,7 +175,8 @@ fn a_part_that_is_damaged_is_no_answer_and_its_batch_tells() {
     let (disk, log) = filled(&options());
     log.close();
     let path = PathBuf::from(format!("{DIR}/00000000000000000000.log"));
-    // This damages the third part of the first large batch, which follows a small one.
+    // The segment begins with a small batch (`first` bytes), followed by a large one. Damage the third part of the
+    // large batch.
     let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
     disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
     let (log, _) = open(&disk, options());

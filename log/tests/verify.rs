@@ -82,8 +82,8 @@ trait BoundsOf {
 }
 
 impl BoundsOf for aklight_log::Log {
-    /// Returns the bounds of the log. Purged entries that are still in a segment count towards the
-    /// size, both in the log and in `verify`.
+    /// Returns the bounds of the log, and checks that its size is `bytes`. Both the log and `verify` include purged
+    /// entries in the size as long as these are still in a segment.
     fn bounds_after_purge(&self, bytes: u64) -> aklight_log::Bounds {
         let bounds = self.bounds();
         assert_eq!(bounds.bytes, bytes);
@@ -295,8 +295,8 @@ fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
                 let disk = Meddled { disk, opened: AtomicUsize::new(0), at, meddle };
                 let expect = usize::from(is_damaged);
                 if kind < 2 && !grows {
-                    // A single pass is enough to recognize that the missing entries were removed on purpose, so no
-                    // damage is reported.
+                    // Entries are removed while the log is checked. Even a single pass over the log must recognize that
+                    // they were removed on purpose, and must report no damage.
                     let walk = Entries::open(&disk, dir()).expect("there is a log");
                     let problems: Vec<_> = walk.filter_map(Result::err).collect();
                     assert_eq!(problems, [], "{kind} at {at}");
@@ -324,9 +324,9 @@ fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
     let writer = std::thread::spawn(move || {
         let mut term = 1;
         for round in 0_u64.. {
-            // The writer waits here for the check. Otherwise, on a fast disk, the log would change
-            // hundreds of times during each attempt of the check. The check gives up after a few
-            // attempts, and would then report problems that do not exist.
+            // The writer waits here so that it does not outrun the thread that verifies the log. Otherwise, on a fast
+            // disk, the log would change hundreds of times during each attempt to verify it. Verification gives up
+            // after a few attempts, and would then report problems that do not exist.
             while round > CHANGES_A_LOOK * (followed.load(Ordering::Relaxed) + 1)
                 && !stopped.load(Ordering::Relaxed)
             {

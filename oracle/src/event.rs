@@ -42,12 +42,12 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// The producer and the sequence number of a record that is sent by PRODUCE_ONCE. This command stores a
-/// record only once, even if it is sent again. The oracle does not store this pair, because a record
-/// that is sent again keeps its [`RecordId`], which is enough to identify it.
+/// The producer and the sequence number of a record that is sent by PRODUCE_ONCE. With this command, a record is stored
+/// only once, even if it is sent again. The oracle does not store the producer and the sequence number, because it
+/// recognizes a repeated record by its [`RecordId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Once {
-    /// The number of the producer.
+    /// The id of the producer.
     pub producer: u32,
     /// The producer's own number for the record.
     pub sequence: u64,
@@ -60,7 +60,8 @@ pub enum Outcome {
     Acked(PartitionId, Offset),
     /// The record is not stored and never will be: `busy`, `too_large` and similar errors.
     Refused,
-    /// It is not known whether the record is stored: `unavailable`, a lost connection, no reply.
+    /// It is not known whether the record is stored. The broker answered `unavailable`, the connection was lost, or no
+    /// reply came.
     Unknown,
 }
 
@@ -82,16 +83,16 @@ pub struct Seen {
 /// An event in a test. Times are in microseconds of the test harness's own monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A producer sends a record. If it repeats the record with PRODUCE_ONCE, the record keeps its number.
+    /// A producer sends a record. If the producer repeats the record with PRODUCE_ONCE, the record keeps its id.
     Sent {
         /// The record.
         record: RecordId,
-        /// The connection. A new connection has a new number.
+        /// The id of the connection. Each new connection has a new id.
         connection: u32,
-        /// The number of the record's key, or 0 if the record has no key. Records that share a connection and a
-        /// key must keep their order.
+        /// A number that identifies the record's key, or 0 if the record has no key. Records that share a connection
+        /// and a key must keep their order.
         key: u32,
-        /// The number of the record's topic.
+        /// The numeric id of the record's topic.
         topic: u16,
         /// The producer and the sequence number of the record, if it is sent by PRODUCE_ONCE.
         once: Option<Once>,
@@ -100,7 +101,7 @@ pub enum Event {
     Answered {
         /// The record.
         record: RecordId,
-        /// The answer, or the fact that none came.
+        /// The broker's answer to the record, or the fact that no answer came.
         outcome: Outcome,
         /// The time of the event.
         at_us: u64,
@@ -113,7 +114,7 @@ pub enum Event {
         consumer: u32,
         /// The topics that the consumer subscribes to; `None` for all.
         topics: Option<Vec<u16>>,
-        /// The reply of the broker: for each partition the next offset that is not acknowledged.
+        /// The reply of the broker: for each partition, the first offset that the consumer has not acknowledged.
         positions: Vec<(PartitionId, Offset)>,
     },
     /// A persistent consumer was sent a record.
@@ -123,7 +124,7 @@ pub enum Event {
         /// The record.
         seen: Seen,
     },
-    /// A persistent consumer sends an acknowledgement up to and including an offset.
+    /// A persistent consumer acknowledges all records of a partition up to and including an offset.
     Acking {
         /// The consumer.
         consumer: u32,
@@ -144,7 +145,7 @@ pub enum Event {
     },
     /// A client asks for the newest data: the end offsets of the partitions, or the newest records.
     EndsAsked {
-        /// The number of the client's request. The event that reports the answer has the same number.
+        /// The id of the client's request. The event that reports the answer has the same id.
         question: u64,
     },
     /// A broker reports the end offset of a partition.
@@ -158,20 +159,20 @@ pub enum Event {
         partition: PartitionId,
         /// The end offset of the partition.
         end: Offset,
-        /// The number of the client's request to which this event is the answer. `None` if the end offset may be out of
-        /// date (for example, if it comes from a metric).
+        /// The id of the client request that this event answers. `None` if the end offset may be out of date, for
+        /// example because it was read from a metric.
         question: Option<u64>,
     },
-    /// A broker lists the newest record of each topic (LAST of all topics).
+    /// A broker lists the newest record of each topic in reply to a LAST command for all topics.
     NewestSeen {
-        /// The number of the client's request that this list answers.
+        /// The id of the client's request that this list answers.
         question: u64,
         /// The records.
         newest: Vec<Seen>,
     },
     /// A broker was seen as the leader of a group (a partition or the metadata).
     Led {
-        /// The group's number: 0 for the metadata, 1 for partition 0, and so on.
+        /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
         group: u32,
         /// The term.
         term: Term,
@@ -182,7 +183,7 @@ pub enum Event {
     Applied {
         /// The broker.
         broker: BrokerId,
-        /// The number of the log's group, as in [`Event::Led`].
+        /// The id of the log's Raft group, as in [`Event::Led`].
         group: u32,
         /// The index of the entry.
         index: RaftIndex,

@@ -43,9 +43,9 @@ pub struct Counts {
     pub sent: u64,
     /// Records acknowledged.
     pub acked: u64,
-    /// Answers which say that a record is not stored and never will be.
+    /// The number of answers that say that a record is not stored and never will be.
     pub refused: u64,
-    /// Answers that leave open whether the record is stored.
+    /// The number of answers that do not say whether the record was stored.
     pub unknown: u64,
     /// The number of records delivered to persistent consumers, including repeated deliveries.
     pub delivered: u64,
@@ -90,7 +90,7 @@ impl History {
         self.ledgers.iter().map(|(partition, ledger)| (*partition, ledger))
     }
 
-    /// Returns the lowest offset of a partition that is still held by a replica at the end of the run. Earlier records
+    /// Returns the lowest offset that any replica of the partition still holds at the end of the run. Earlier records
     /// were removed by retention.
     pub(crate) fn start(&self, partition: PartitionId) -> Option<Offset> {
         self.starts.get(&partition).copied()

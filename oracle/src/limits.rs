@@ -1,6 +1,6 @@
-//! The time limits that a test harness sets, in addition to the promises of the protocol.
+//! Time limits that the oracle checks. The protocol does not promise them, so each test harness sets its own.
 
-/// Time limits that a test harness sets, in addition to the promises of the protocol.
+/// Time limits that the oracle checks in addition to the protocol's guarantees. The test harness sets them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum time from the end of all faults ([`Event::Healed`](crate::Event::Healed)) until the cluster is

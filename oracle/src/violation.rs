@@ -1,8 +1,8 @@
-//! Violations: broken promises, with a text that helps to find the cause.
+//! Violations of the cluster's guarantees. Each has a text that helps to find the cause.
 
 use std::fmt;
 
-/// The promises that are checked; each has a file of its own in `invariants`.
+/// The guarantees of the cluster that the oracle checks. Each has a file of its own in `invariants`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "`as_str` describes each of them")]
 pub enum Rule {
@@ -45,10 +45,10 @@ impl Rule {
     }
 }
 
-/// A promise that a history breaks.
+/// A violation of one of AKLight's guarantees, found in the events of a test run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The broken promise.
+    /// The guarantee that was violated.
     pub rule: Rule,
     /// A description of what was seen.
     pub text: String,

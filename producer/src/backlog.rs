@@ -6,10 +6,9 @@
 //!              └───────────── while the disk accepts no samples ──────────┘
 //! ```
 //!
-//! If the spool (a folder on disk) can be used, a sample is written to it at once. While the disk accepts no samples
-//! (it is full, has failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are
-//! written as soon as the disk accepts samples again. If there is no more room, the oldest samples are dropped and
-//! counted.
+//! Normally, a new sample is written to the spool (a folder on disk) at once. While the disk accepts no samples (it is
+//! full, has failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are written
+//! as soon as the disk accepts samples again. If there is no more room, the oldest samples are dropped and counted.
 //!
 //! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
 //! sent next. The other samples on disk come after them, and the samples in `memory` come last.
@@ -95,7 +94,7 @@ impl Backlog {
         self.spool.as_ref().and_then(Spool::last_sequence).unwrap_or(0)
     }
 
-    /// Whether no sample waits for a broker.
+    /// Whether the backlog is empty, so that no sample is waiting for delivery to a broker.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sending.is_empty()
@@ -123,7 +122,7 @@ impl Backlog {
         }
     }
 
-    /// Changes the sender name of all waiting samples from `from` to `to`.
+    /// Sets the sender name to `to` in all waiting samples whose sender is `from`.
     pub fn hand_over(&mut self, from: &str, to: &Arc<str>) {
         for record in self.sending.iter_mut().chain(&mut self.memory) {
             if *record.sender == *from {
@@ -256,7 +255,8 @@ mod tests {
         let place = folder.path().join("spool");
         let mut backlog = on(&place);
         backlog.push(record(1));
-        // Taking a sample out closes its file on disk, so the next sample needs a new file.
+        // Taking a sample from the backlog closes the file that holds it, so the next sample needs a new file. Creating
+        // that file fails while the folder is moved away.
         assert_eq!(backlog.take_oldest().map(|taken| taken.record.sequence), Some(1));
         std::fs::rename(&place, folder.path().join("away")).expect("moved");
         backlog.push(record(2));

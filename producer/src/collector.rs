@@ -60,7 +60,7 @@ const PIPE_READ_BYTES: usize = 64 * 1024;
 /// that an unprivileged process may set (pipe(7)).
 const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
 
-/// The kind of a collector, a process that measures.
+/// The kinds of collector. A collector is a child process that takes measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Collector {
     /// Reads CPU use.
@@ -125,7 +125,7 @@ pub struct Plan {
 /// The reason why a collector process could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ForkError {
-    /// The process has several threads, so a lock could stay locked in the child.
+    /// The process has several threads. After a fork, a lock that another thread held would stay locked in the child.
     #[error(
         "this process has {0} threads, but it can fork safely only with one: start the producer in a process of its own"
     )]
@@ -199,7 +199,7 @@ fn run_child(collector: Collector, plan: &Plan, pipe: &OwnedFd, parent: Pid) -> 
         error!("{} cannot start: {error}", collector.name());
         return EXIT_FAILED;
     }
-    // The kernel was just asked to kill this process when its parent dies. But the parent may have died before that.
+    // From now on, the kernel kills this process when its parent dies. But the parent may have died already.
     if getppid() != parent {
         return EXIT_ORPHANED;
     }
@@ -268,9 +268,10 @@ fn close_all_but(pipe: &OwnedFd) {
     const FIRST_BEHIND_STDERR: libc::c_int = 3;
     let kept = pipe.as_raw_fd();
     let close = |first: libc::c_int, last: libc::c_uint| {
-        // SAFETY: the owners of these descriptors are on the copied stack, to which this process never returns, or in
-        // values that it never uses. No code closes or uses the descriptors again. A kernel without this call (before
-        // 5.9) leaves them open. This is harmless while the parent lives, and the child dies together with the parent.
+        // SAFETY: the values that own these descriptors were copied from the parent by `fork`. This process either
+        // never uses those values or never returns to their stack frames. So no code closes or uses the descriptors
+        // again. A kernel without `close_range` (before 5.9) leaves the descriptors open. That is harmless while the
+        // parent lives, and the child dies together with the parent.
         unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }
     };
     if let Ok(before) = libc::c_uint::try_from(kept - 1)
@@ -300,8 +301,8 @@ fn collect(
 ) -> i32 {
     let clock = &plan.clock;
     let mut failing = Failing::new(collector.name());
-    // This reading is the baseline for rates. It is not sent, so that all metrics begin one interval later, when the
-    // parent is usually connected to a broker.
+    // This reading is the baseline for rates. It is not sent, so the first sample of every metric comes one interval
+    // later. By then, the parent process has usually connected to a broker.
     failing.note(read(clock.wall_ms()));
     let mut ticker = Ticker::new(clock.monotonic_us() + plan.interval_us, every_us);
     let mut dropped = 0_u64;
@@ -339,7 +340,7 @@ fn write_whole(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
 /// Waits for up to `wait_ms` milliseconds. Returns `true` if the pipe has lost its reader, which means
 /// that the parent has died.
 fn parent_gone(pipe: &OwnedFd, wait_ms: u64) -> bool {
-    // No event is requested, because the kernel always reports the error of a pipe without a reader.
+    // No poll flags are needed, because `poll` always reports an error for a pipe that has no reader.
     let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::empty())];
     let wait = PollTimeout::try_from(wait_ms.min(SLEEP_MS_MAX)).unwrap_or(PollTimeout::MAX);
     match poll(&mut fds, wait) {
@@ -362,7 +363,7 @@ impl Failing {
         Self { what, failing: false }
     }
 
-    /// Logs a change between failure and success. Returns the reading if it succeeded.
+    /// Logs when readings begin to fail, and when they succeed again. Returns the reading if it succeeded.
     pub fn note<T>(&mut self, reading: Result<T, ReadError>) -> Option<T> {
         match reading {
             Ok(reading) => {

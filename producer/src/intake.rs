@@ -26,7 +26,8 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// Creates the intake of the producer `id`, whose collectors measure every `interval_us` microseconds.
+    /// Creates an `Intake`, which passes the measurements of the producer `id` to `outbox`. The collectors measure
+    /// every `interval_us` microseconds.
     #[must_use]
     pub fn new(id: &str, interval_us: u64, outbox: Outbox) -> Self {
         let (rollups, tally) = (Rollups::default(), Tally::default());

@@ -9,10 +9,11 @@
 //! lost, the outbox writes these samples to the spool, a folder on disk. The link sends them again after it has
 //! reconnected. If this process dies before that, the next process sends them.
 //!
-//! The link uses one sender name ([`crate::sender`]) at a time. It changes to the name of the next
-//! sender when all records of the current one are answered. A broker refuses a record whose sequence
-//! number is too old. This happens only if another process uses the same sender name. The outbox then
-//! sends that sender's records again under a new name, so that none is lost.
+//! Each process sends under a producer id of its own, its sender name ([`crate::sender`]). Samples that an earlier
+//! process left keep that process's name. The link uses one name at a time, and changes to the next when all records
+//! under the current name are answered. If a broker refuses a record because its sequence number is too old, another
+//! process must be using the same sender name. The outbox then sends that sender's records again under a new name, so
+//! that none is lost.
 //!
 //! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`]. So if a sample is
 //! sent again after a restart, its sequence number is still recent enough for the broker to detect a
@@ -34,11 +35,11 @@ use crate::sample::mark_late;
 use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A
-/// broker detects duplicates only within a window of recent sequence numbers. This limit is about half
-/// of that window, and [`SEGMENT_SPAN_MAX`] is the other half. The limit also keeps the unanswered
-/// samples to about a megabyte, which is enough for one measurement of four hundred running containers.
-/// Further samples are marked as late and wait.
+/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A broker detects
+/// duplicates only within a window of recent sequence numbers. This limit is about half of that window. The other half
+/// is reserved for the samples of one spool file, which may be sent again after a restart ([`SEGMENT_SPAN_MAX`]). The
+/// limit also keeps the unanswered samples to about a megabyte, which is enough for one measurement of four hundred
+/// running containers. Samples beyond the limit are marked as late and wait.
 pub const IN_FLIGHT_SPAN_MAX: u64 = 4000;
 
 const _: () = assert!(SEGMENT_SPAN_MAX + IN_FLIGHT_SPAN_MAX <= SEQUENCE_WINDOW);
@@ -53,8 +54,8 @@ pub struct Outbox {
     /// next record.
     sender: Arc<str>,
     next_sequence: u64,
-    /// The sender name that the connection uses now. It differs from `sender` while records of an earlier process are
-    /// sent.
+    /// The producer id under which the connection is currently registered with the broker. It differs from `sender`
+    /// while this process sends records that an earlier process left on disk.
     registered: Arc<str>,
     backlog: Backlog,
     in_flight: BTreeMap<u64, InFlight>,
@@ -72,8 +73,8 @@ struct InFlight {
 }
 
 impl Outbox {
-    /// Creates an outbox of the producer `name` that has not sent any sample yet. `sender` is the producer id with
-    /// which `link` was created.
+    /// Creates an outbox for the producer `name`, with no samples in flight. `sender` is the producer id with which
+    /// `link` was created.
     #[must_use]
     pub fn new(link: ProducerLink, name: &str, sender: Arc<str>, backlog: Backlog) -> Self {
         Self {
@@ -81,8 +82,8 @@ impl Outbox {
             name: name.to_owned(),
             registered: sender.clone(),
             sender,
-            // New records get higher sequence numbers than all waiting records. This includes the records that
-            // earlier processes left under other sender names, so the numbers always increase.
+            // The sequence numbers continue after the highest one in `backlog`, so that they always increase. This
+            // holds even if earlier processes left those records under other producer ids.
             next_sequence: backlog.last_sequence() + 1,
             backlog,
             in_flight: BTreeMap::new(),
@@ -128,7 +129,7 @@ impl Outbox {
         self.send_backlog();
     }
 
-    /// Returns the sender name of this process's records.
+    /// Returns the sender name: the unique producer id, `NAME.RANDOM`, under which this process sends its records.
     #[must_use]
     pub fn sender(&self) -> &str {
         &self.sender
@@ -198,9 +199,9 @@ impl Outbox {
         }
     }
 
-    /// Switches to a new sender name, because another process uses the connection's current name too. All
-    /// records with the old name get the new name. The unanswered records are sent again under the new name,
-    /// once all replies for the old name have arrived.
+    /// Switches to a new sender name (producer id), because another process sends under the current one too. All
+    /// records with the old name get the new name. The unanswered records are sent again under the new name, once all
+    /// replies for the old name have arrived.
     fn leave_name(&mut self) {
         let left = self.registered.clone();
         if !self.in_flight.values().any(|sent| sent.record.sender == left) {

@@ -45,8 +45,9 @@ impl Record {
         self.topic.starts_with("metrics/")
     }
 
-    /// Returns the partition key. It is the source of the record, so that the records of one source stay in order. The
-    /// source is the part of the topic after `docker`, without the metric's name if the topic has one.
+    /// Returns the partition key. The key names the machine or container that the record describes, so all records
+    /// about one machine or container stay in order. The key is the part of the topic after `/docker/`, without the
+    /// metric's name if the topic has one.
     #[must_use]
     pub fn key(&self) -> &str {
         let (kind, source) = self.topic.split_once("/docker/").unwrap_or(("", &self.topic));

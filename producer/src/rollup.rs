@@ -7,10 +7,10 @@
 //! samples come, it is closed shortly after the end of its minute. A topic without samples then uses no
 //! memory.
 //!
-//! A five-minute rollup is made from its one-minute rollups. It is closed one sample later than its last
-//! one-minute rollup, so that the two records are not sent at the same time. There is no five-minute record
-//! for the periods in which the producer starts or stops, because it would be incomplete. For these periods,
-//! readers use the one-minute records, which may come from two producer processes.
+//! A five-minute rollup is made from its one-minute rollups. It is closed one sample later than its last one-minute
+//! rollup, so that the two records are not sent at the same time. A period in which the producer starts or stops gets
+//! no five-minute record, because the record would be incomplete. For these periods, readers use the one-minute
+//! records, which may come from two producer processes.
 //!
 //! If a metric has two directions (such as received and sent), its value is the sum of both. The rollup also
 //! contains each direction by itself. A chart of a day can then show the same lines as a chart of five
@@ -58,7 +58,7 @@ pub struct Rollups {
     overflowed: bool,
 }
 
-/// The unfinished rollups of one topic, for one minute and for five. `five` does not contain the samples of `minute`
+/// The unfinished one-minute and five-minute rollups of one topic. The samples in `minute` are not included in `five`
 /// yet.
 #[derive(Debug, Default)]
 struct Open {
@@ -71,8 +71,8 @@ struct Rollup {
     begin_ms: u64,
     unit: String,
     value: Gathered,
-    /// The values of each direction, such as received and sent. The record contains the mean, `_min` and `_max` of
-    /// each.
+    /// The values for each direction of traffic, such as received and sent. The rollup's record contains the mean, the
+    /// minimum (`_min`) and the maximum (`_max`) for each direction.
     directions: Vec<(&'static str, Gathered)>,
 }
 
@@ -95,7 +95,8 @@ impl Rollups {
         }
         let Some(sample) = head(&record.payload) else { return closed };
         let five_ms = FIVE.begin(sample.ts_ms);
-        // If the clock was set back to before the producer's start, the earlier time becomes the start time.
+        // `started_ms` is the beginning of the five-minute period in which the producer started. If the clock is set
+        // back to an earlier period, `started_ms` moves back too.
         let started_ms = self.started_ms.map_or(five_ms, |known| known.min(five_ms));
         self.started_ms = Some(started_ms);
         if let Some(open) = self.open.get_mut(&record.topic) {
@@ -128,7 +129,8 @@ impl Rollups {
         ended
     }
 
-    /// Removes all rollups and returns the unfinished one-minute rollups. Called when the producer stops.
+    /// Returns the unfinished one-minute rollups as records, and discards the unfinished five-minute rollups. Called
+    /// when the producer stops.
     pub fn take_all(&mut self) -> Vec<Record> {
         let open = self.open.drain();
         open.filter_map(|(topic, open)| Some(open.minute?.record(MINUTE, &topic))).collect()
@@ -164,7 +166,7 @@ impl Open {
         }
     }
 
-    /// Closes the five-minute rollup, unless it begins at `begin_ms`.
+    /// Closes the open five-minute rollup, unless it is for the period that begins at `begin_ms`.
     fn close_five_but(&mut self, begin_ms: u64, topic: &str, closed: &mut Vec<Record>) {
         if self.five.as_ref().is_some_and(|five| five.begin_ms != begin_ms) {
             self.close_five(topic, closed);
@@ -308,8 +310,8 @@ mod tests {
         for ts in (130_000..660_000).step_by(10_000) {
             all.extend(rollups.note(&sample("metrics/docker/p/cpu", ts, 1.0)));
         }
-        // A topic that first appears after the producer's first five minutes gets a five-minute
-        // record even for the period in which it appeared.
+        // This topic appears in the middle of a five-minute period. It still gets a rollup for that period, because the
+        // producer was already running when the period began.
         for ts in [410_000, 601_000, 602_000] {
             all.extend(rollups.note(&sample("metrics/docker/p/young/cpu", ts, 1.0)));
         }

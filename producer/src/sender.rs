@@ -9,9 +9,9 @@
 //! process numbers its records from 1, unless records are left in the spool (the folder for records that are
 //! not sent yet). In that case, it continues after the highest number in the spool.
 //!
-//! Records that a process leaves in the spool keep their sender name. The next process sends them first. It
-//! uses the old sender name for them, because a broker may have stored some of them already. If a spool was
-//! cloned, its records are therefore stored only once.
+//! Records that a process leaves in the spool keep their sender name. The next process sends them first. It uses the
+//! old sender name for them, because a broker may have stored some of them already. Because the name is kept, the
+//! records of a cloned spool are also stored only once.
 //!
 //! A spool of release 0.1 contains no sender names. Its records were numbered under the producer's name.
 
@@ -23,7 +23,7 @@ use aklight_common::limits::CLIENT_ID_BYTES_MAX;
 /// processes never get the same random part.
 const DIGITS: usize = 16;
 
-/// Returns a new random sender name for the producer `name`.
+/// Returns a new sender name, `NAME.RANDOM`, which identifies one process of the producer `name` to the brokers.
 #[must_use]
 pub fn draw(name: &str) -> Arc<str> {
     let head = name.floor_char_boundary(CLIENT_ID_BYTES_MAX - DIGITS - 1);

@@ -194,7 +194,8 @@ impl Supervisor {
         wait_on(&mut fds, wait)?;
         let is_due = self.ticker.wait_ms(self.plan.clock.monotonic_us()) == 0;
         if is_due || fds[pipes].iter().any(|pipe| pipe.any() == Some(true)) {
-            // Only a signal ends this wait early.
+            // Wait briefly, so that the samples of all collectors go into one batch. Only a signal ends this wait
+            // early.
             wait_on(&mut fds[..1], GATHER_MS.into())?;
         }
         Ok(())
@@ -224,7 +225,7 @@ impl Supervisor {
             };
             if let Some(mut child) = slot.child.take() {
                 warn!("{} ({pid}) died ({}): restarting it", slot.collector.name(), how(status));
-                // The samples that the collector wrote before it died are still valid.
+                // The samples that the collector wrote before it died are still valid, so `take_all` reads them.
                 take_all(&mut self.intake, slot.collector, &mut child);
                 if slot.collector == Collector::Docker {
                     self.intake.forget_containers();
@@ -357,10 +358,10 @@ fn take_signals() -> Result<SignalFd, Errno> {
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }
 
-/// Creates the outbox, which sends the samples. The outbox has a connection to a broker and a folder on disk
-/// (the spool). If another producer uses the spool, the function returns an error, because the user must
-/// correct the settings. If the spool is unusable for any other reason, the producer runs without it. During
-/// a long outage, the producer then loses the samples that do not fit into memory.
+/// Creates the outbox, which sends the samples. The outbox has a connection to a broker and a folder on disk (the
+/// spool). If another producer uses the spool, the function returns an error, because the user must correct the
+/// settings. If the spool is unusable for any other reason, the producer runs without a spool. If brokers are
+/// unreachable for long, it then loses the samples that do not fit into memory.
 fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError> {
     let spool = match Spool::open(&settings.spool_dir, settings.spool_bytes, &settings.id) {
         Ok(spool) => Some(spool),
@@ -376,7 +377,7 @@ fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError
     };
     let sender = sender::draw(&settings.id);
     let config = ClientConfig::new(settings.brokers.clone(), &sender);
-    // The outbox assigns the sequence numbers of the records, so the connection's own counter is not used.
+    // The first sequence number given here (1) is never used, because `Outbox` assigns the sequence numbers itself.
     let link = ProducerLink::new(config, 1, clock.clone());
     Ok(Outbox::new(link, &settings.id, sender, Backlog::new(spool)))
 }

@@ -12,8 +12,7 @@ use std::io;
 use nix::sys::prctl;
 
 /// The number of fields between the process name and `arg_start` in `/proc/self/stat`. `arg_start` is field 48 and
-/// `arg_end` field 49 (proc(5)). The name is in parentheses and may contain blanks, and the first field after it is
-/// field 3.
+/// `arg_end` field 49 (proc(5)). Counting starts after the name, at field 3, because the name may contain spaces.
 const ARG_START_BEHIND_NAME: usize = 48 - 3;
 
 /// Sets the name that `ps` and `ps aux` show for this process.
@@ -41,8 +40,8 @@ fn arguments(stat: &str) -> Option<(usize, usize)> {
 }
 
 fn overwrite(start: usize, end: usize, name: &[u8]) {
-    // One NUL must remain at the end. Without it, the kernel assumes that the name continues into the environment
-    // variables.
+    // `name` is cut so that the memory of the arguments (`start..end`) still ends with a NUL. Otherwise the kernel
+    // assumes that the name continues into the environment variables, which follow in memory.
     let kept = name.len().min(end - start - 1);
     let arguments: *mut u8 = std::ptr::with_exposed_provenance_mut(start);
     // SAFETY: the kernel put the arguments into [start, end) of our stack, which is writable and stays mapped

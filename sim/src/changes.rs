@@ -3,7 +3,7 @@
 //!
 //! A change is requested from one of the brokers, through the code that serves `aklight cluster …`. The simulation does
 //! not limit the time that a change takes. If the broker dies before it answers, the simulation reads the result from
-//! the state of the cluster: a broker has been removed if its number is retired.
+//! the state of the cluster: a broker has been removed if the metadata lists its id as retired.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::dice::Dice;
 use crate::host::{Down, Host, Site, peer};
 use crate::network::Link;
 
-/// The maximum number of brokers in a simulated cluster, removed ones included. It is two more than the maximum number
-/// of voters.
+/// The maximum number of brokers in a simulated cluster, removed ones included. A Raft group has at most five voters,
+/// so this allows for two brokers that do not vote.
 const BROKERS_MAX: u64 = 7;
 
 /// A change to the cluster that can be requested.
@@ -34,12 +34,12 @@ pub enum Change {
 
 type ChangeAnswer = Arc<Mutex<Option<bool>>>;
 
-/// Requests changes, and starts or removes machines as an operator would.
+/// Acts as an operator: requests changes of the cluster's members and leaders, and starts or removes machines.
 pub struct Changes {
     dice: Dice,
     last_id: u64,
-    /// The requested changes that have no answer yet. A change that adds a broker is stored with the number of
-    /// that broker, which is started if the change succeeds.
+    /// The requested changes that have no answer yet. If a change adds a broker, the second value is the id of that
+    /// broker. The broker is started if the change succeeds.
     pending: Vec<(ChangeAnswer, Option<u64>)>,
     /// The number of changes that were requested.
     pub asked: u64,
@@ -62,8 +62,8 @@ impl Changes {
     }
 
     /// Asks one of the brokers to make a change to the cluster. `frail`, if set, is the broker whose disk is damaged
-    /// now and then. In that case no other broker is ever replaced, and at least three brokers stay in the cluster.
-    /// This ensures that the copies of a record are not lost on two disks at once.
+    /// now and then. If there is such a broker, it is the only one that may be replaced, and at least three brokers
+    /// stay in the cluster. This ensures that the copies of a record are not lost on two disks at once.
     pub fn ask(&mut self, change: Change, frail: Option<u64>, hosts: &mut [Host]) {
         // Changes run one after another, as a careful operator would make them. Moving a leader is harmless at any
         // time.
@@ -119,7 +119,8 @@ impl Changes {
         }
     }
 
-    /// Processes the answers that have arrived. If a change has added a broker, its machine is switched on.
+    /// Processes the brokers' answers to requests to change the cluster. If a broker was added, its simulated machine
+    /// is switched on.
     ///
     /// # Errors
     /// When a machine cannot be switched on.

@@ -22,7 +22,7 @@ pub const fn mixed(state: u64) -> u64 {
 pub struct Dice(u64);
 
 impl Dice {
-    /// Returns the generator for one part of a simulation.
+    /// Returns a separate random number generator for the simulation's component with the name `part`.
     #[must_use]
     pub fn named(seed: u64, part: &str) -> Self {
         Self(mixed(seed) ^ mixed(u64::from(crc32c::crc32c(part.as_bytes()))))

@@ -36,7 +36,7 @@ struct PaceInner {
 const SYNC_US_MAX: u64 = 4000;
 
 impl Pace {
-    /// Returns the speed of a healthy disk.
+    /// Creates the timing model of a healthy disk, which decides how long each sync takes.
     #[must_use]
     pub fn new(seed: u64, broker: u64) -> Self {
         let dice = Dice::named(seed, &format!("pace {broker}"));
@@ -180,7 +180,7 @@ impl SimFile {
         self.disk.plants.forgotten_vote && self.is("vote")
     }
 
-    /// Whether syncs of this file are reported as done before they happen.
+    /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
         self.disk.plants.early_sync && (is_segment || self.is("committed"))

@@ -1,4 +1,4 @@
-//! The ports that clients connect to. They take the place of the brokers' real ports and addresses.
+//! Simulated ports, through which clients connect to the brokers in memory instead of over TCP.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! A machine with one broker: its disk, its clock and its runtime. It can lose power, be killed, be stopped, and be
 //! switched on again.
 //!
-//! A broker's runtime is a separate tokio runtime with paused time, on the only thread of the simulation. Dropping it
-//! has the effect of `kill -9`: every task ends at the point where it waits. The contents of the disk after the crash
-//! are determined before that ([`MemoryDisk::crash`] or [`MemoryDisk::kill`]), so writes that happen while the tasks
-//! are dropped do not reach the disk.
+//! A broker's runtime is a separate tokio runtime with paused time, on the only thread of the simulation. Dropping the
+//! runtime has the effect of `kill -9`: every task ends at the point where it waits. The contents of the disk after the
+//! crash are determined before the runtime is dropped ([`MemoryDisk::crash`] or [`MemoryDisk::kill`]), so writes that
+//! happen while the tasks are dropped do not reach the disk.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -104,7 +104,7 @@ struct Running {
 /// A machine with one broker.
 pub struct Host {
     site: Site,
-    /// The broker's number.
+    /// The broker's id.
     pub id: u64,
     peers: Vec<Peer>,
     disk: MemoryDisk,
@@ -129,7 +129,7 @@ pub struct Host {
     again_at_us: Option<u64>,
 }
 
-/// Returns the number of a broker, with the address at which other brokers reach it.
+/// Returns a broker's id together with the address at which other brokers reach it.
 #[must_use]
 pub fn peer(id: u64) -> Peer {
     Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
@@ -289,7 +289,8 @@ impl Host {
                 self.site.trace.note("ends by itself", &[self.id]);
                 drop(outcome);
                 self.end();
-                // Start the broker again, unless it was removed from the cluster. A real broker also restarts itself.
+                // The broker has stopped by itself. Like a real broker, it restarts if it stopped to repair a log
+                // (`Renew`), but not if it was removed from the cluster.
                 self.again_at_us = (ending == Some(Ending::Renew)).then_some(now_us);
             }
             Outcome::Failed(why) => {

@@ -92,12 +92,13 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Runs one part of a broker (a hot path). The last line of the output is the number of records that it processed.
+/// Runs one hot code path of a broker, so that its instructions can be counted. Prints the number of processed records
+/// as the last line.
 fn go(path: Path, rounds: u64) -> anyhow::Result<ExitCode> {
     entropy::seed(1);
     standstill::stop();
-    // The hot path runs in a new thread. In the current thread, the command line's parser may already have drawn random
-    // numbers, which would change the result.
+    // The measured code runs in a new thread, so that its random numbers all come from the seed. In the current thread,
+    // the command line's parser may have drawn some before the seed was set.
     let walk = std::thread::spawn(move || paths::run(path, rounds));
     let Ok(records) = walk.join() else { return Ok(ExitCode::from(2)) };
     println!("records {}", records?);
@@ -117,8 +118,8 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     entropy::seed(seed);
     standstill::stop();
     let (variant, told) = (args.variant(), args.trace);
-    // The simulation runs in a new thread. In the current thread, the command line's parser may already have drawn
-    // random numbers, which would change the run.
+    // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
+    // current thread may have drawn them while it parsed the command line, before the seed was set.
     let simulation = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || world::run(seed, variant, told))?;

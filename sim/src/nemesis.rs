@@ -62,7 +62,7 @@ const KINDS: [Kind; 21] = [
     Kind::ReplaceBroker,
 ];
 
-/// The possible limits on how wrong a clock is set, in microseconds: five minutes, two hours, ten days, thirty
+/// The choices for the maximum error of a wrongly set clock, in microseconds: five minutes, two hours, ten days, thirty
 /// years.
 const CLOCK_ERRORS_US: [u64; 4] =
     [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
@@ -92,7 +92,7 @@ pub struct Troubles {
     pub crashes: u64,
     /// The number of times that the network was cut in some way.
     pub partitions: u64,
-    /// The number of times that a broker was stopped.
+    /// The number of times that a broker was paused, as by SIGSTOP.
     pub stops: u64,
     /// The number of times that a disk became slow or full, or failed.
     pub disks: u64,
@@ -121,8 +121,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Returns the fault injector for a seed and a number of brokers. If the run includes a deliberate bug, the faults
-    /// that reveal it are always included.
+    /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
+    /// includes a deliberate bug, the faults that reveal it are always included.
     #[must_use]
     pub fn new(seed: u64, brokers: u64, plants: Plants) -> Self {
         let mut dice = Dice::named(seed, "nemesis");
@@ -311,8 +311,8 @@ impl Nemesis {
             let down = if self.dice.once_in(3) { Down::Kill } else { Down::Power };
             host.crash(down);
             self.troubles.crashes += 1;
-            // The delay is often so short that the crashed broker restarts before another leader is elected.
-            // This tests that the loss of its unsynced data does no harm in that case either.
+            // The crashed broker often restarts so soon that no other leader has been elected yet. This tests that the
+            // loss of the crashed broker's unsynced data does no harm even in that case.
             let later_us = if self.dice.once_in(3) { 300_000 } else { 6_000_000 };
             let back_us = now_us + self.dice.between(10_000, later_us);
             self.ends.push((back_us, End::Of(id, Of::Start)));
@@ -357,8 +357,8 @@ impl Nemesis {
 
     fn damage(&mut self, hosts: &mut [Host], now_us: u64) {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.unlucky) else { return };
-        // Do not damage the disk of a machine that has just lost power. Brokers do not guarantee to survive
-        // both faults on the same machine at once.
+        // Do not damage the disk of a machine that has just lost power (`has_old_notes`). A broker is not guaranteed to
+        // survive a power loss and disk damage together.
         if host.is_scrapped || host.has_old_notes {
             return;
         }

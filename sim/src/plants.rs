@@ -13,9 +13,10 @@ use aklight_store::transport::Kind;
 /// The deliberate bugs that a run includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Plants {
-    /// The disk reports a sync as done, but performs it only before the next write. So records are acknowledged before
-    /// they are synced. This affects the log's segments and the file `committed`, which names the last acknowledged
-    /// entry. (If that file were synced correctly, the broker would detect the loss by itself and not continue.)
+    /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
+    /// before they are synced. This affects the log's segments and the file `committed`, which names the last
+    /// acknowledged entry. (If that file were synced correctly, the broker would detect the loss by itself and not
+    /// continue.)
     pub early_sync: bool,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
     pub forgotten_vote: bool,
@@ -23,11 +24,11 @@ pub struct Plants {
     pub restored_backup: bool,
     /// Two messages of a stream of records are swapped.
     pub swapped_messages: bool,
-    /// A command gets the answer to an earlier command, and is never executed. So consumers' offsets are acknowledged
-    /// but not stored.
+    /// The network drops a command for the leader of the metadata's Raft group, and repeats the answer to an earlier
+    /// command. So consumers' offsets are reported as stored although they are not.
     pub replayed_answers: bool,
-    /// When a leader is asked for the end offset of a partition, an earlier answer is repeated instead of a new one. So
-    /// some readers see an older state than others already saw.
+    /// A request to a leader for the end offset of a partition gets the answer to an earlier request. So a reader may
+    /// see an older state than other readers have already seen.
     pub old_ends: bool,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
     pub hasty_retention: bool,
@@ -48,7 +49,7 @@ impl Plants {
     }
 }
 
-/// A bug that can be planted, by name.
+/// A deliberate bug that can be switched on to check that the simulation finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plant {
     /// See [`Plants::early_sync`].
@@ -68,7 +69,7 @@ pub enum Plant {
 }
 
 impl Plant {
-    /// All bugs that can be planted.
+    /// All deliberate bugs.
     pub const ALL: [Self; 7] = [
         Self::EarlySync,
         Self::ForgottenVote,

@@ -24,7 +24,8 @@ pub struct Batch {
     pub seeds: Vec<u64>,
     /// The time after which no more seeds are started; `None` for no limit.
     pub time_max: Option<Duration>,
-    /// How each seed is run. If this includes a deliberate bug, the batch ends when a seed finds the bug.
+    /// The options with which each seed is run. If they turn on a deliberate bug, no more seeds are run once a seed has
+    /// exposed that bug.
     pub variant: Variant,
     /// The number of processes that run at the same time.
     pub jobs: usize,
@@ -32,7 +33,7 @@ pub struct Batch {
     pub clock: SharedClock,
 }
 
-/// The result of a batch.
+/// The result of running a batch of seeds.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     /// The number of seeds that were run.
@@ -41,9 +42,9 @@ pub struct Summary {
     pub bad: Vec<u64>,
     /// The simulated time of all seeds together.
     pub simulated_us: u64,
-    /// The real time that the batch took.
+    /// The real (not simulated) time that it took to run all seeds.
     pub real_us: u64,
-    /// The other figures that the seeds report, each with its name and the sum over all seeds.
+    /// The name of each counter that the runs report, and its sum over all seeds.
     pub counts: Vec<(String, u64)>,
 }
 
@@ -64,7 +65,8 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Prints the result of one seed. The output is read both by people and by the process that runs the batch.
+/// Prints the result of the run with one seed. The output is read both by people and by the parent process that runs
+/// many seeds.
 pub fn print(report: &Report) {
     for violation in &report.violations {
         println!("violation {violation}");
@@ -123,7 +125,7 @@ pub fn run(batch: &Batch) -> Summary {
     summary
 }
 
-/// Returns the arguments with which this program runs one seed alone.
+/// Returns the command-line arguments that make this program run a single seed.
 fn command(seed: u64, Variant { plant, syncs_later, alone }: Variant) -> Vec<String> {
     let mut words = vec!["--seed".to_owned(), seed.to_string()];
     words.extend(plant.into_iter().flat_map(|plant| ["--plant".to_owned(), plant.to_string()]));

@@ -55,7 +55,7 @@ impl Teller {
             inner.last_ack_us = *at_us;
         }
         inner.text.clear();
-        // Writing into a text never fails.
+        // Writing to a `String` cannot fail.
         let _ = write!(inner.text, "{event:?}");
         self.trace.note(&inner.text, &[]);
         let violations = inner.oracle.violations().len();
@@ -65,7 +65,7 @@ impl Teller {
         }
     }
 
-    /// Reports that a new record is sent. Returns the number of the record.
+    /// Reports that a new record is sent. Returns the id that is assigned to the record.
     pub fn send(&self, connection: u32, key: u32, topic: u16, once: Option<Once>) -> RecordId {
         let record = {
             let mut inner = self.inner.lock();
@@ -81,7 +81,7 @@ impl Teller {
         self.observe(&Event::Answered { record, outcome, at_us: self.trace.now_us() });
     }
 
-    /// Returns the number for a new connection.
+    /// Returns an id for a new connection.
     pub fn connection(&self) -> u32 {
         let mut inner = self.inner.lock();
         inner.connections += 1;

@@ -55,7 +55,7 @@ impl Trace {
         }
     }
 
-    /// Prints a text that is not part of the digest.
+    /// Prints a text if events are printed. The text is not added to the digest (the hash of all events).
     pub fn tell(&self, text: fmt::Arguments<'_>) {
         if self.is_told() {
             self.print(text);

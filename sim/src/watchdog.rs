@@ -17,7 +17,7 @@ const WORK_MIN: Duration = Duration::from_millis(1);
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The number of idle checks in a row after which a process is considered to hang.
+/// A process is considered to hang when this many checks in a row find it idle.
 const IDLE_LOOKS_MAX: u32 = 120;
 
 /// The exit code of a process that the watchdog ended.

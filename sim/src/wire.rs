@@ -36,7 +36,8 @@ impl Cut {
     }
 }
 
-/// The broker's end of a connection. When it breaks, the broker closes it, and the client sees the end of the stream.
+/// The broker's end of a connection. When the simulation breaks the connection, the broker closes this end, and the
+/// client sees the end of the stream.
 pub struct Wire {
     stream: DuplexStream,
     cut: Cut,

@@ -39,7 +39,7 @@ const FORM_US_MAX: u64 = 30_000_000;
 /// have left a broker in a wrong state, this load can reveal it.
 const AFTERMATH_US: u64 = 3_000_000;
 
-/// The interval at which the current leaders are reported to the oracle, in microseconds.
+/// The interval at which the current leaders are reported to the oracle (the checker of invariants), in microseconds.
 const LOOK_US: u64 = 50_000;
 
 /// The interval between backups of the disks, in microseconds. Backups are made only if the run includes the
@@ -51,9 +51,9 @@ const BACKUP_US: u64 = 3_000_000;
 pub struct Variant {
     /// The deliberate bug that the run includes, if any.
     pub plant: Option<Plant>,
-    /// Whether brokers acknowledge records when they are written, and sync them later.
+    /// Whether brokers acknowledge records as soon as they are written, without waiting for the sync.
     pub syncs_later: bool,
-    /// Whether the cluster begins with a single broker. Others may be added.
+    /// Whether the cluster begins with a single broker. More brokers may be added during the run.
     pub alone: bool,
 }
 
@@ -70,11 +70,11 @@ pub struct Report {
     pub digest: u64,
     /// The simulated time that the run took.
     pub simulated_us: u64,
-    /// The numbers of records that clients sent, that brokers acknowledged, and that clients received.
+    /// How many records were sent by clients, acknowledged by brokers, and received by clients.
     pub counts: Counts,
     /// The number of faults that occurred.
     pub troubles: Troubles,
-    /// The number of changes to the cluster that succeeded.
+    /// The number of successful changes to the cluster, such as adding a broker or moving a leader.
     pub changes: u64,
     /// The number of Raft terms that had a leader, over all partitions and the metadata.
     pub elections: u64,
@@ -91,7 +91,7 @@ struct World {
     led: std::collections::BTreeSet<(u32, u64)>,
 }
 
-/// Runs one seed.
+/// Runs the simulation with one seed. If `told` is set, its events are printed to standard error.
 ///
 /// # Errors
 /// When there is no memory for a runtime.

@@ -15,7 +15,7 @@ pub const PARTITIONS_DEFAULT: u32 = 2;
 /// The settings with which a broker starts its store.
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
-    /// The number of this broker.
+    /// The id of this broker.
     pub broker: BrokerId,
     /// The data folder.
     pub data_dir: PathBuf,
@@ -34,7 +34,8 @@ pub struct StoreConfig {
     /// How long a persistent consumer may stay disconnected before its positions are deleted; `None` if they
     /// are kept for ever.
     pub consumer_expiry: Option<Duration>,
-    /// The size of the disk in bytes; `None` if records may fill the disk.
+    /// The size of the disk in bytes, which retention uses to keep the disk from filling up. `None` if records may fill
+    /// the disk.
     pub disk_bytes: Option<u64>,
     /// The memory for records that are on their way to the disk, in bytes.
     pub inflight_bytes_max: usize,

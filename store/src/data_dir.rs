@@ -53,7 +53,7 @@ pub enum DataDirError {
         dir: PathBuf,
         /// The broker that the folder belongs to.
         stored: u64,
-        /// The broker that was started with the folder.
+        /// The id of the broker that now tries to use the folder (`--node-id`).
         given: BrokerId,
     },
     /// A log that was in the folder is missing.
@@ -61,7 +61,7 @@ pub enum DataDirError {
     Lost {
         /// The log's folder.
         dir: PathBuf,
-        /// This broker.
+        /// The id of this broker.
         broker: u64,
     },
     /// The broker was removed from its cluster, as its `broker.json` says.
@@ -100,7 +100,7 @@ pub enum DataDirError {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     version: u32,
-    /// The broker.
+    /// The id of the broker that the folder belongs to.
     pub broker: u64,
     /// The random id that was created when the folder was first used.
     #[serde(default)]
@@ -108,7 +108,8 @@ pub struct Identity {
     /// The id of the cluster; empty until the cluster is formed or joined.
     #[serde(default)]
     pub cluster: String,
-    /// The id and address of each broker that formed the cluster, if this folder existed when it was formed.
+    /// The id and address of each broker that formed the cluster. Empty if this broker joined the cluster later, or
+    /// started as a single broker.
     #[serde(default)]
     pub founders: Vec<(u64, String)>,
     /// The id and address of each other broker of the cluster, as last known. If the list is not empty, this
@@ -138,7 +139,7 @@ pub struct DataDir {
 /// The content of `broker.json`.
 struct Kept {
     identity: Identity,
-    /// Whether the folder's random id (its incarnation) is on disk.
+    /// Whether the data folder's random id (its incarnation) has been written to disk.
     is_claimed: bool,
 }
 
@@ -184,8 +185,8 @@ impl DataDir {
                     let cluster = stored.cluster;
                     return Err(DataDirError::Removed { file: path, broker, cluster });
                 }
-                // Version 1 of this file had no incarnation (a random id for the folder), so the folder gets its first
-                // one now.
+                // Version 1 of `broker.json` had no incarnation (a random id for the folder). A folder with such a file
+                // is given an incarnation now.
                 let is_new = stored.incarnation.is_empty();
                 if is_new {
                     stored.incarnation = incarnation;
@@ -238,7 +239,7 @@ impl DataDir {
         self.note(|identity| identity.others = others)
     }
 
-    /// Stores that this folder holds the log of every partition from now on.
+    /// Records in `broker.json` that the logs of all partitions have been created in this folder.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -246,8 +247,8 @@ impl DataDir {
         self.note(|identity| identity.is_complete = true)
     }
 
-    /// Stores that this broker was removed from its cluster. If the disk fails, the next start has to ask the other
-    /// brokers again.
+    /// Records in `broker.json` that this broker was removed from its cluster. If the write fails, this broker has to
+    /// learn of its removal from the other brokers again at its next start.
     pub fn set_removed(&self) {
         if let Err(error) = self.note(|identity| identity.is_removed = true) {
             tracing::warn!(%error, "cannot record in the data folder that this broker was removed");

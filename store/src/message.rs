@@ -10,7 +10,8 @@ use std::io;
 use aklight_common::record::Body;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Begins a message with a checksum. [`seal`] completes it.
+/// Returns a buffer for a message that starts with a checksum. [`seal`] fills in the checksum after the rest is
+/// written.
 pub(crate) fn checked(capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(capacity);
     out.put_u32_le(0);
@@ -24,7 +25,7 @@ pub(crate) fn seal(mut out: BytesMut) -> Bytes {
     out.freeze()
 }
 
-/// Checks the checksum of a message and returns the rest.
+/// Verifies the checksum at the start of a message, and returns the bytes that follow it.
 pub(crate) fn open(mut message: Bytes) -> io::Result<Bytes> {
     let crc = get_u32(&mut message)?;
     if crc32c::crc32c(&message) != crc {
@@ -33,7 +34,7 @@ pub(crate) fn open(mut message: Bytes) -> io::Result<Bytes> {
     Ok(message)
 }
 
-/// Writes a body (several encoded records): the number of the records, their times, and the bytes.
+/// Writes a body (several encoded records): the record count, the first and the last timestamp, and the bytes.
 pub(crate) fn put_body(out: &mut BytesMut, body: &Body) {
     out.put_u32_le(body.records);
     put_rest_of_body(out, body);

@@ -54,8 +54,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// Pause between two checks whether the cluster has been created.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The interval at which a starting broker checks that it was not removed from the cluster. It asks the
-/// other brokers while it waits for them.
+/// The interval at which a starting broker asks the other brokers whether it was removed from the cluster. It does so
+/// while it waits for the cluster.
 const LET_GO_EVERY: Duration = Duration::from_secs(10);
 
 /// The number of checks (one every `PAUSE`) between two warnings that this broker is still waiting for its cluster.
@@ -268,8 +268,8 @@ impl Foundation<'_> {
         Ok(group)
     }
 
-    /// Repairs any damage in the metadata's log from other brokers, and returns the log. If there are no other
-    /// brokers, damage is an error unless a checkpoint covers the damaged part.
+    /// Repairs any damage in the metadata's log with entries fetched from other brokers, and returns the log. If there
+    /// are no other brokers, damage is an error unless a checkpoint covers the damaged part.
     async fn whole_metadata(&self, log: Log, report: OpenReport) -> Result<Log, NodeError> {
         if !self.peers.others().is_empty() {
             return self.mended(GroupId::Metadata, &self.data_dir.metadata(), log, report).await;
@@ -295,7 +295,8 @@ impl Foundation<'_> {
             return Ok(log);
         }
         log.close();
-        // Other brokers may need the readable part of this log to repair their own.
+        // `door.rest` lets the other brokers read the undamaged, committed entries of this log. They may need these
+        // entries to repair their own logs.
         let committed = committed_hint(&log);
         self.door.rest(id, log, committed);
         let disk = &self.environment.disk;
@@ -340,8 +341,8 @@ impl Foundation<'_> {
         Ok(sessions)
     }
 
-    /// Returns the number of partitions of the cluster. If it is not set yet, the metadata's leader creates the
-    /// cluster.
+    /// Returns the number of partitions of the cluster. If the metadata does not hold this number yet, waits until the
+    /// leader of the metadata has created the cluster.
     async fn partitions_count(
         &self,
         sessions: &Sessions,
@@ -383,7 +384,8 @@ impl Foundation<'_> {
             (stored, Some(given)) if stored != given => {
                 return Err(NodeError::OtherPartitions { stored, given });
             }
-            // The folder of the metadata was moved away, but the logs of the partitions are still here.
+            // The disk has the logs of `stored` partitions but no metadata, because the metadata's folder was moved
+            // away. Keep that number of partitions.
             (stored, _) => stored,
         };
         let members = sessions.group().voters();
@@ -427,9 +429,9 @@ impl Foundation<'_> {
                     group.may_lead(false);
                     break (log, machine, group);
                 }
-                // The damage was found only while entries were applied, because opening a log does not
-                // read closed segments that have an intact index. So the log is opened again. This time
-                // the damage is known, and the lost entries are fetched from other brokers.
+                // Applying the entries found damage. Opening the log had missed it, because opening skips closed
+                // segments that have an intact index. The log is now opened again with the damage known, so that the
+                // lost entries are fetched from other brokers.
                 Err(error) if log.has_found_damage() && !self.peers.others().is_empty() => {
                     tracing::warn!(%error, "the log is damaged: opening it again to repair it");
                     log.close();
@@ -446,10 +448,11 @@ impl Foundation<'_> {
     }
 }
 
-/// Returns how a partition's Raft group starts if this broker has no entries of the partition. The group has
-/// the same members as the metadata's group. The first member in the list becomes the first leader, so the
-/// list is rotated by the partition number to spread the leaders over the brokers. But if this broker was
-/// started alone and the metadata has other voters, it joins their existing group and receives the data.
+/// Returns how a partition's Raft group starts if this broker has no entries of the partition. Normally the group is
+/// created with the same members as the metadata's group. The first member in the list becomes the first leader, so the
+/// list is rotated by the partition number to spread the leaders over the brokers. In two cases the partition's group
+/// already exists, and this broker joins it: when this broker also joins the metadata's group, and when it began as a
+/// cluster of one that has since gained other voters.
 fn begin_partition(id: PartitionId, metadata: &Begin, voters: &[BrokerId]) -> Begin {
     match metadata {
         Begin::With(members)

@@ -13,8 +13,8 @@
 //! - A time that is more than [`AHEAD_US_MAX`] ahead of the broker's own time is not accepted, neither from a record
 //!   nor from another broker.
 //! - If the newest record is more than [`AHEAD_US_MAX`] ahead, the next timestamps go back to the correct time. The log
-//!   begins a new segment at this point. Readers that search for a time search the records before this point and those
-//!   after it separately (`read/when.rs`).
+//!   begins a new segment at this point. A search by time handles the records before this point separately from those
+//!   after it (`read/when.rs`).
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -24,7 +24,8 @@ use aklight_common::clock::SharedClock;
 /// not synchronized differ by minutes; a larger difference means that a clock was set wrong.
 pub const AHEAD_US_MAX: u64 = 10 * 60 * 1_000_000;
 
-/// The value of `agreed_us` if this machine's own clock is used unchanged.
+/// A marker value for `Stamp::agreed_us`. It means that this machine's clock is not corrected by the clocks of other
+/// brokers.
 const ALONE: i64 = i64::MIN;
 
 /// Creates timestamps.
@@ -43,15 +44,15 @@ impl Stamp {
         Self { clock, last_us: AtomicU64::new(0), agreed_us: AtomicI64::new(ALONE) }
     }
 
-    /// Makes all further timestamps later than `stored_us`, the timestamp of a stored record, unless that is too far
-    /// ahead of the current time (see [`Self::now_us`]).
+    /// Makes all further timestamps later than `stored_us`, the timestamp of a stored record, unless `stored_us` is too
+    /// far ahead of the current time (see [`Self::now_us`]).
     pub fn see(&self, stored_us: u64) {
         self.last_us.fetch_max(stored_us, Ordering::Relaxed);
     }
 
-    /// Returns the current time in microseconds since the Unix epoch. If the last timestamp is too far in the
-    /// future, this function also resets it to the current time. So call this function before
-    /// [`Self::next_us`].
+    /// Returns the current time in microseconds since the Unix epoch. [`Self::next_us`] always continues after the last
+    /// issued timestamp, even if that timestamp is far in the future. `now_us` resets such a timestamp to the current
+    /// time, so call `now_us` before `next_us`.
     pub fn now_us(&self) -> u64 {
         let agreed_us = self.agreed_us.load(Ordering::Relaxed);
         let now_us = match agreed_us {
@@ -60,15 +61,15 @@ impl Stamp {
         };
         let last_us = self.last_us.load(Ordering::Relaxed);
         if last_us > now_us.saturating_add(AHEAD_US_MAX) {
-            // The exchange fails if another thread has changed the value in the meantime. That value is newer and
-            // stays.
+            // The exchange fails if another thread has changed `last_us` in the meantime. That thread's value is newer,
+            // so it is kept.
             let (set, read) = (Ordering::Relaxed, Ordering::Relaxed);
             let _ = self.last_us.compare_exchange(last_us, now_us, set, read);
         }
         now_us
     }
 
-    /// Returns the next timestamp: `now_us`, or a later one.
+    /// Returns the next timestamp. It is `now_us`, unless a later time is needed to keep the timestamps increasing.
     pub fn next_us(&self, now_us: u64) -> u64 {
         let next = |last: u64| now_us.max(last.saturating_add(1));
         let last = self
@@ -82,7 +83,7 @@ impl Stamp {
     /// newest record.
     pub fn follow_us(&self, given_us: u64, newest_us: u64) -> u64 {
         let mut moment = (given_us, newest_us);
-        // If the two times are close together, both count as correct, and the clock need not be read.
+        // If `given_us` and `newest_us` are close together, both are trusted without a check against the clock.
         if given_us.abs_diff(newest_us) > AHEAD_US_MAX {
             let now_us = self.now_us();
             if given_us.abs_diff(now_us) > AHEAD_US_MAX {
@@ -100,9 +101,9 @@ impl Stamp {
         (self.clock.wall_us(), self.clock.monotonic_us())
     }
 
-    /// Compares this machine's clock with those of other brokers. Each item of `others` is a pair: a reading of
-    /// another broker's clock, and this machine's monotonic time at the moment of that reading. Returns how far
-    /// this machine's clock is ahead of the agreed time.
+    /// Compares this machine's clock with those of other brokers. Each item of `others` is a pair: a reading of another
+    /// broker's clock, and this machine's monotonic time at the moment of that reading. Returns how far this machine's
+    /// clock is ahead of the median of all clocks, in microseconds.
     pub fn compare(&self, others: &[(u64, u64)]) -> i64 {
         let off = |(wall_us, monotonic_us): (u64, u64)| {
             i64::try_from(wall_us).unwrap_or(i64::MAX)
@@ -144,12 +145,13 @@ mod tests {
         let stamp = Stamp::new(ManualClock::at(now));
         stamp.see(now + DAY_US);
         assert_eq!(stamp.next_us(stamp.now_us()), now + 1);
-        // A time that is a day ahead is also rejected when it comes from another broker or from a stored
-        // record.
+        // A time that is a day ahead is also rejected when it comes from another broker (the first argument) or from a
+        // stored record (the second).
         assert_eq!(stamp.follow_us(now + DAY_US, now), now + 1);
         assert_eq!(stamp.follow_us(now, now + DAY_US), now);
         assert_eq!(stamp.follow_us(now - DAY_US, now + DAY_US), now);
-        // A time that is only a minute ahead is accepted. So is a newest record that is days old.
+        // The time of the partition's newest record (the second argument) is trusted if it is a minute ahead of the
+        // clock, or days behind it.
         assert_eq!(stamp.follow_us(now, now + 60_000_000), now + 60_000_001);
         assert_eq!(stamp.follow_us(now, now - 3 * DAY_US), now);
     }
@@ -161,7 +163,8 @@ mod tests {
             (0, [8 * DAY_US + 5, 10 * DAY_US]),
             (0, [9 * DAY_US + 5, 9 * DAY_US - 5]),
         ] {
-            // The monotonic time of a manual clock equals its wall clock time.
+            // `own` serves as both the wall clock time and the monotonic time, because a `ManualClock` returns the same
+            // value for both.
             let own = 9 * DAY_US + off;
             let stamp = Stamp::new(ManualClock::at(own));
             let others = others.map(|wall_us| (wall_us, own));

@@ -1,6 +1,5 @@
-//! The parts of a running broker, without its protocol servers. A protocol server calls these parts through
-//! [`Access`](crate::Access), on behalf of a caller. The public items of this file are for the daemon that runs the
-//! store.
+//! The store: all parts of a running broker except its protocol servers. These servers use the store through
+//! [`Access`](crate::Access), on behalf of a client. The public items of this file are for the broker's main program.
 
 use std::sync::Arc;
 
@@ -28,7 +27,7 @@ pub struct Store {
     pub(crate) stamp: Arc<Stamp>,
     /// The memory budget for records that are being written, in units of [`PERMIT_BYTES`].
     pub(crate) inflight: Arc<Semaphore>,
-    /// The size of the memory budget `inflight` in bytes.
+    /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
     pub(crate) costly: Costly,
     pub(crate) broker: BrokerId,
@@ -67,13 +66,13 @@ impl Store {
         &self.stopping
     }
 
-    /// Returns a receiver for the reason why this broker must stop by itself.
+    /// Returns a channel that reports the reason if this broker has to stop itself.
     #[must_use]
     pub fn ending(&self) -> watch::Receiver<Option<Ending>> {
         self.ending.subscribe()
     }
 
-    /// Returns a receiver for the injected fault.
+    /// Returns a receiver that shows which fault, if any, is currently injected into this broker for testing.
     #[must_use]
     pub fn fault(&self) -> watch::Receiver<Option<Fault>> {
         self.faults.follow()
@@ -108,16 +107,16 @@ impl Store {
 /// Why a broker stops by itself, without a request from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// The broker must be started again, because it repairs its logs when it starts.
+    /// One of the broker's logs needs repair. The broker must restart, because repairs are made at startup.
     Renew,
     /// The broker was removed from its cluster, and no other broker needs it any more.
     Removed,
 }
 
-/// The number of bytes that one permit of a memory budget stands for.
+/// The number of bytes that one semaphore permit stands for. Semaphores enforce the limits on memory use.
 pub const PERMIT_BYTES: usize = 1024;
 
-/// Returns the number of memory budget permits that `bytes` bytes need, at least one.
+/// Returns how many semaphore permits reserve `bytes` bytes of a memory budget. The result is at least one.
 #[must_use]
 pub fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(PERMIT_BYTES).max(1)).unwrap_or(u32::MAX)

@@ -84,7 +84,7 @@ impl Ticket {
 pub struct Writer {
     store: Arc<Store>,
     batches: Vec<Gathered>,
-    // The size in bytes of the last batch for each partition.
+    // For each partition, the size of its previous batch in bytes. It is used to reserve room for the next batch.
     rooms: Vec<usize>,
     expected_bytes: usize,
     // The timestamp of the last record. Records that arrived together get consecutive timestamps.
@@ -142,8 +142,9 @@ impl Writer {
         let share = self.expected_bytes / self.batches.len();
         let batch = &mut self.batches[partition.0 as usize];
         if batch.body.is_empty() {
-            // Reserve an equal share of the expected bytes, or the size of this partition's last batch if
-            // that is larger. A client that sent many records to a partition usually continues to do so.
+            // Reserve this partition's equal `share` of `expected_bytes`. If its previous batch (size in `rooms`) was
+            // larger, reserve that size instead, up to `expected_bytes`, because a client that sent many records to a
+            // partition usually continues to do so.
             let room = self.rooms[partition.0 as usize].min(self.expected_bytes).max(share);
             batch.body.reserve(room + room / 8);
             batch.topics_are_full = topics_of(&self.store, partition).is_some_and(Topics::are_full);
@@ -167,8 +168,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Passes each batch to its partition. Waits a few seconds for memory and for room in the partition's
-    /// mailbox. If either is still missing, the records are refused, and the returned ticket reports the error.
+    /// Passes each batch to its partition. Returns a ticket for each batch, through which the caller gets the result.
+    /// Waits up to a few seconds for memory and for room in the partition's queue. If that wait times out, the batch is
+    /// refused, and its ticket reports the error.
     pub async fn hand_in(&mut self) -> Vec<Ticket> {
         let store = &self.store;
         if let Some(last_us) = self.last_us.take() {
@@ -191,8 +193,8 @@ impl Writer {
                 continue;
             };
             let (parcel, told) = Parcel::new(body, once, permit);
-            // A mailbox is closed only at shutdown. The ticket then gets no answer, which means that it is not known
-            // whether the records are stored.
+            // `take` fails only at shutdown, when the partition's queue is closed. The `Ticket` on which the caller
+            // waits then gets no answer, so it reports that the records may or may not be stored.
             let _ = partition.take(parcel).await;
             tickets.push(Ticket::new(partition.id, told));
         }
@@ -231,10 +233,10 @@ fn topics_of(store: &Store, partition: PartitionId) -> Option<&Topics> {
 }
 
 async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
-    // A request for more permits than exist would never be granted. So a batch that is larger than the whole
-    // memory budget requests exactly the whole budget. This happens only with a small budget, because a batch
-    // is barely larger than the protocol lines that it came from, and the budget holds at least four lines of
-    // maximum length.
+    // The semaphore `inflight` is the memory budget for batches. A request for more permits than it has (`all`) would
+    // never be granted. So a batch that is larger than the budget requests exactly `all`. Only a small budget can be
+    // exceeded in this way: a batch is barely larger than the protocol lines that it came from, and the budget holds at
+    // least four lines of maximum length.
     let all = permits(store.inflight_bytes_max);
     match store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await {
         Ok(permit) => permit,

@@ -8,7 +8,7 @@ use crate::switch::Switch;
 /// steps take some tenths of a millisecond, so the thread stops promptly and the switch's lock costs almost nothing.
 const STEPS: u32 = 200_000;
 
-/// Keeps one core busy until the run ends, except while the switch tells the thread to rest.
+/// Keeps one core busy until the run ends, except while `switch` pauses the load.
 pub(crate) fn burn(switch: &Switch) {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     while switch.may_work() {

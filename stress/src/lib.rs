@@ -1,9 +1,10 @@
 //! Creates load on a machine, so that alerts can be tested.
 //!
-//! A run lasts a number of seconds. It loads every core with one burner thread (`cpu`), holds memory (`memory`), or
-//! does both. `spike` alternates bursts and rests. All threads use one `switch`: the burners check it between two
-//! rounds, and the thread that holds the memory checks it between two blocks. The switch is turned off when the time is
-//! over or a signal arrives. The summary reports what the kernel measured (`machine`), not what was intended.
+//! A run lasts a number of seconds. It keeps every core busy with one thread, called a burner (`cpu`), holds blocks of
+//! memory (`memory`), or does both. `spike` alternates between load and rest. All threads share one on/off flag
+//! (`switch`). A burner checks it after each round of computation, and the thread that holds the memory checks it after
+//! each block. The flag is turned off when the time is over or a signal arrives. The summary reports what the kernel
+//! measured (`machine`), not what was intended.
 //!
 //! Invariant: when [`run`] returns, no burner runs and no block is held, however the run ended. The command puts no
 //! load on disks and networks, because that would wear out the disks or disturb other users.

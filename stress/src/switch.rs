@@ -22,7 +22,7 @@ pub(crate) enum Phase {
 /// The reason why a run ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The time was over.
+    /// The run reached its planned duration.
     Time,
     /// SIGINT, which is Ctrl-C.
     Interrupted,

@@ -23,16 +23,16 @@ use crate::wire::Wire;
 /// How records are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acks {
-    /// `ACK|topic|offset|partition` for each record.
+    /// The broker sends `ACK|topic|offset|partition` for each record.
     Own,
-    /// `ACKS|n` for the next n records.
+    /// One line, `ACKS|n`, acknowledges the next n records.
     Cumulative,
 }
 
-/// The pause between two checks that all partitions of a new cluster have leaders.
+/// The bench repeatedly checks whether all partitions of a new cluster have leaders. This is the pause between checks.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
-/// The maximum number of checks that all partitions of a new cluster have leaders. This is ample, because
+/// How many times at most the bench checks whether all partitions of a new cluster have leaders. This is ample, because
 /// a cluster starts within seconds.
 const ASKS_MAX: usize = 1_500;
 
@@ -41,9 +41,9 @@ const ASKS_MAX: usize = 1_500;
 pub enum Kind {
     /// Each record is answered with an ACK of its own.
     Own,
-    /// One ACKS acknowledges many records.
+    /// One `ACKS` reply acknowledges many records.
     Cumulative,
-    /// Like `Own`, but with a single partition, so that a cluster has a single leader.
+    /// Each record gets its own ACK, and there is only one partition, so that a cluster has a single leader.
     OnePartition,
 }
 
@@ -150,7 +150,8 @@ impl Way for Aklight {
             let Some(end) = memmem::find(bytes, b"\nEND|") else { return Ok(None) };
             let mut lines = bytes[..end].split(|byte| *byte == b'\n');
             if let Some(line) = lines.find_map(|line| line.strip_prefix(b"PARTITION|0|")) {
-                // The field with the leader's id is `-` if the partition has no leader.
+                // `line` now begins with the leader's id. If the partition has no leader, it begins with `-`, so
+                // `number` fails and `leader` is `None`.
                 leader =
                     number(line).ok().and_then(|(id, _)| usize::try_from(id).ok()?.checked_sub(1));
             }

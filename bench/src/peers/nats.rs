@@ -45,7 +45,7 @@ const PATIENCE_MS: u16 = 500;
 /// How long the client waits for a new stream, including the election of its leader, in milliseconds.
 const CREATE_MS: u16 = 20_000;
 
-/// The text that precedes the leader's number in JetStream's answer to a `STREAM.INFO` request.
+/// The text that precedes the id of the leading server in JetStream's answer to a `STREAM.INFO` request.
 const LEADER: &[u8] = b"\"leader\":\"bench-";
 
 /// The number of checks that a new replicated stream must pass before it is measured. In each check, the stream must
@@ -57,7 +57,7 @@ const STEADY: usize = 20;
 pub enum Nats {
     /// Publish to a stream, with acknowledgements.
     JetStream,
-    /// Publish to the current subscribers.
+    /// Core NATS: publish to the current subscribers, without storing the records.
     Core,
 }
 

@@ -94,8 +94,8 @@ impl Way for Redis {
                 Box::new(Blocking { entries: Entries::new(2), heads: 0 })
             }
             (Self::PubSub, Wanted::Live) => Box::new(Pushed { at: 0, ready: false }),
-            // The remaining combinations are not supported. Redis cannot select streams by a pattern, and a
-            // reader does not wait on a thousand streams at once.
+            // The remaining combinations are not supported. Redis cannot select streams by a pattern. And with one
+            // stream per topic, a reader of new records would have to wait on a thousand streams at once.
             _ => return None,
         })
     }
@@ -222,7 +222,8 @@ impl Ranges {
         self.begun.push_back(topic);
     }
 
-    // Called after a complete answer. Continues with the same topic, or with the next one if the answer was empty.
+    // Called when an answer from Redis is complete. Requests more entries of the same topic, or begins the next topic
+    // if the answer was empty.
     fn answered(&mut self, empty: bool, out: &mut Vec<u8>) {
         let Some(topic) = self.begun.pop_front() else { return };
         if !empty {
@@ -278,7 +279,7 @@ impl Feed for Ranges {
     }
 }
 
-/// Reads the stream of all topics with `XREAD BLOCK`, from its beginning.
+/// Reads the one Redis stream that holds all topics, from its beginning, with `XREAD BLOCK`.
 struct Blocking {
     entries: Entries,
     // The number of tokens parsed so far in the header of the current answer, which is `*1 *2 $stream *n`.
@@ -299,8 +300,8 @@ impl Feed for Blocking {
         self.ask(out);
     }
 
-    // Reading begins with the first entry of the stream. Records that are stored before the server handles the request
-    // are therefore not missed.
+    // This reader is ready at once, because it reads from the first entry of the stream. It cannot miss records that
+    // are stored before the server handles its request.
     fn is_ready(&self) -> bool {
         true
     }
@@ -334,7 +335,8 @@ impl Feed for Blocking {
     }
 }
 
-/// Receives the messages of all channels: `*4 $pmessage $pattern $channel $payload`.
+/// Receives the messages of all Pub/Sub channels. Redis sends each as an array of four strings: `*4 $pmessage $pattern
+/// $channel $payload`.
 struct Pushed {
     at: usize,
     ready: bool,

@@ -35,8 +35,8 @@ fn show(
     Ok(())
 }
 
-/// Parses `bytes` as a reading connection does. Returns the numbers of the records found, and the
-/// requests that the connection sends after its opening requests.
+/// Parses `bytes` as a reading connection does. Returns the serial number in each record's payload, and the requests
+/// that the connection sends in response to `bytes`.
 fn read(way: &dyn Way, wanted: Wanted, bytes: &[u8], step: usize) -> (Vec<u64>, String) {
     let mut feed: Box<dyn Feed> = way.feed(&load(), wanted).expect("a feed");
     feed.begin(&mut Vec::new());

@@ -12,7 +12,7 @@ use crate::disk::Sync;
 pub struct Machine {
     /// The number of processors that a process may use.
     pub cores: usize,
-    /// The name of the processors.
+    /// The model name of the CPU.
     pub processor: String,
     /// The kernel's release.
     pub kernel: String,

@@ -11,7 +11,7 @@ pub struct Results<'a> {
     outcomes: &'a [Outcome],
 }
 
-/// A measured figure compared with its goal, or with the best peer if the figure has no goal.
+/// A measured figure compared with its goal, or with the best competing system if the figure has no goal.
 pub struct Verdict {
     /// AKLight's figure divided by that of another system, or AKLight's figure itself if the goal is a fixed value.
     pub reached: f64,
@@ -22,7 +22,7 @@ pub struct Verdict {
 }
 
 impl<'a> Results<'a> {
-    /// Creates the lookup for these outcomes.
+    /// Wraps the outcomes of the measurements, so that the report can look up their figures.
     pub fn new(outcomes: &'a [Outcome]) -> Self {
         Self { outcomes }
     }
@@ -50,8 +50,8 @@ impl<'a> Results<'a> {
         spread(&rounds.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
     }
 
-    /// Returns the names and units of a row's figures, in the order in which they were measured. Processor
-    /// time and peak memory are left out.
+    /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
+    /// Processor time and peak memory are left out.
     pub fn measures(&self, row: &str) -> Vec<(&'static str, Unit)> {
         let mut found: Vec<(&'static str, Unit)> = Vec::new();
         for outcome in self.outcomes.iter().filter(|outcome| outcome.row == row) {

@@ -24,11 +24,11 @@ pub struct Picture {
 /// The alignment of a text relative to the point at which it is drawn.
 #[derive(Clone, Copy)]
 pub enum Anchor {
-    /// The text extends to the right of its point.
+    /// The text starts at the given position.
     Start,
-    /// The point is in the middle of the text.
+    /// The text is centred on the given position.
     Middle,
-    /// The text extends to the left of its point.
+    /// The text ends at the given position.
     End,
 }
 

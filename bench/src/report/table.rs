@@ -10,11 +10,11 @@ use crate::rows::{Goal, ROWS, Row, Target, Work};
 use crate::sizes::Sizes;
 use crate::work::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit, float};
 
-/// The columns of the table for servers. A system is shown in the column whose title is a prefix of the
+/// The columns of the table that compares servers. A system is shown in the column whose title is a prefix of the
 /// system's name.
 const PEERS: [&str; 4] = ["aklight", "redis", "nats", "mosquitto"];
 
-/// The columns of the table for agents.
+/// The columns of the table that compares monitoring agents.
 const AGENTS: [&str; 3] = ["aklight", "collectd", "node exporter"];
 
 /// Returns the whole report.
@@ -145,7 +145,7 @@ fn to_the_best(results: &Results<'_>, row: &Row, measure: &'static str) -> Optio
     Some(format!("{} × {}", shown(verdict.reached), verdict.against?))
 }
 
-// Returns two texts for the table: the result that AKLight reached, and its goal marked as `met` or `missed`.
+// Returns two texts for the table: the result that AKLight reached, and the goal, marked as `met` or `missed`.
 fn verdict(results: &Results<'_>, row: &Row, goal: &Goal, unit: Unit) -> (String, String) {
     let limit = if unit.more_is_better() { "≥" } else { "≤" };
     let whose = if goal.system == "aklight" { "" } else { &goal.system["aklight ".len()..] };

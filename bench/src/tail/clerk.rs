@@ -30,13 +30,13 @@ pub struct Second {
     pub disk_bytes: u64,
 }
 
-/// Collects the figures of each second.
+/// Collects the latencies and other measurements of a run, second by second.
 pub struct Clerk {
     /// The latencies of the current second's acknowledgements.
     pub acks: Histogram<u64>,
     /// The latencies of the current second's deliveries.
     pub deliveries: Histogram<u64>,
-    /// The figures of the completed seconds.
+    /// The statistics for each completed second of the run.
     pub seconds: Vec<Second>,
     /// The log segments that were seen in the broker's folder.
     pub segments: Segments,
@@ -45,7 +45,8 @@ pub struct Clerk {
 }
 
 impl Clerk {
-    /// Creates a collector whose first second begins when the first record is due.
+    /// Creates a collector of per-second statistics. The first second begins at `first_ns`, the scheduled send time of
+    /// the first record.
     ///
     /// # Errors
     /// Never, because the fixed bounds in `drive::histogram` are valid.
@@ -60,7 +61,7 @@ impl Clerk {
         })
     }
 
-    /// Stores the figures of the current second if it is over.
+    /// Stores the measurements of the current one-second interval, if that interval has ended.
     pub fn note(&mut self, now: u64, fleet: &Fleet<'_>) {
         if now < self.next_ns {
             return;
@@ -84,8 +85,8 @@ impl Clerk {
     }
 }
 
-/// Tracks the log segments in the broker's folder. It holds every segment that any scan has found, and the
-/// number of segments that the last scan found.
+/// Tracks the log segments in the broker's folder. `seen` has every segment that was ever found there, and `there` is
+/// the number of segments at the last check.
 #[derive(Debug, Default)]
 pub struct Segments {
     seen: BTreeSet<PathBuf>,

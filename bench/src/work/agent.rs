@@ -1,8 +1,8 @@
 //! Measures the cost of an agent, a program that measures the machine once a second.
 //!
-//! The agents run side by side from their first round to the last one, as they would in real use. A round covers the
-//! time since the agent's last measurement. All agents are therefore measured over the same minutes, and the bench does
-//! not wait for each of them in turn.
+//! The agents run side by side from their first round to the last one, as they would in real use. Each round counts
+//! what an agent has used since its previous round. All agents are therefore measured over the same minutes, and the
+//! bench does not wait for each of them in turn.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::agents::{Agent, Running};
 use crate::clock::{now_ns, seconds_since};
 use crate::usage::{Cpu, Memory, proportional_bytes};
 
-/// How long an agent runs before it is measured.
+/// How long a monitoring agent, such as collectd, runs before its cost is measured.
 const WARM_UP: Duration = Duration::from_secs(5);
 
-/// The state of an agent, kept from round to round.
+/// The state of a monitoring agent (a program that measures the machine), kept from one round of the bench to the next.
 pub struct Post<'a> {
     agent: &'a Agent,
     seconds: f64,
@@ -23,20 +23,20 @@ pub struct Post<'a> {
     last: Look,
 }
 
-/// The processor time of an agent at its last measurement.
+/// One reading of the total processor time that a monitoring agent (such as collectd) has used.
 struct Look {
     at_ns: u64,
     cpu: Cpu,
 }
 
 impl<'a> Post<'a> {
-    /// Creates the state of an agent that is measured for `seconds` in each round.
+    /// Creates the state of a monitoring agent whose cost is measured for `seconds` in each round.
     pub fn new(agent: &'a Agent, seconds: f64) -> Self {
         Self { agent, seconds, running: None, last: Look { at_ns: 0, cpu: Cpu::default() } }
     }
 }
 
-/// Measures the processor time and memory of all processes of an agent.
+/// Measures the processor time and memory of all processes of a monitoring agent.
 ///
 /// # Errors
 /// When the agent does not run, or has produced no output.

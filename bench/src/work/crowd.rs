@@ -25,7 +25,7 @@ pub struct Crowd {
     /// The number of records sent.
     pub sent: u64,
     filling: bool,
-    // When each record was sent, indexed by its number modulo the window.
+    // A ring buffer of send times. The time of record `n` is at index `n % window`.
     sent_ns: Vec<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Crowd {
     /// Connects the producer and the subscribers to the first server.
     ///
     /// # Errors
-    /// When the system cannot push records, or refuses.
+    /// When the measured system cannot push records to subscribers, or refuses a request.
     pub fn gather(
         stage: &Stage<'_>,
         fleet: &Fleet<'_>,
@@ -82,8 +82,8 @@ impl Crowd {
         self.receivers[..readers].iter().map(|receiver| receiver.records).min().unwrap_or(0)
     }
 
-    /// Performs one step of the loop. If `is_sending` is set, sends as many records as the window allows. Then
-    /// reads records for the first `readers` subscribers, and waits if nothing was sent or received. Calls
+    /// Sends and receives once. If `is_sending` is set, sends records until the slowest subscriber is `window` records
+    /// behind. Then reads records for the first `readers` subscribers, and waits if nothing was sent or received. Calls
     /// `tell` with the latency of each record that the first subscriber receives.
     ///
     /// # Errors
@@ -119,8 +119,8 @@ impl Crowd {
         Ok(())
     }
 
-    // When the slowest subscriber is `window` records behind, sending pauses until it has read a quarter of
-    // these records. The module `drive` uses the same rule.
+    // When the slowest subscriber is `window` records behind, sending pauses until that subscriber has read a quarter
+    // of them. The module `drive` uses the same rule.
     fn fill(&mut self, room: u64) {
         self.filling |= room >= self.window / 4;
         if !self.filling {

@@ -61,9 +61,9 @@ pub fn silence(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn connect(stage: &Stage<'_>, fleet: &Fleet<'_>, number: usize) -> anyhow::Result<Sender> {
-    // Offsets may have gaps after a retry, because unacknowledged records may have been stored too. The
-    // publisher accepts gaps only if other connections send records as well, so `step: 2` pretends that there
-    // is a second connection.
+    // Offsets may have gaps after a retry, because unacknowledged records may have been stored too. The publisher
+    // treats a gap as an error if it is the only connection that sends records. `step` is the number of sending
+    // connections, so 2 turns that check off.
     let share = Share { first: 0, step: 2 };
     let publisher = stage.way.publisher(&stage.load, share);
     Sender::connect_for(fleet.address(number), publisher, PATIENCE_MS)

@@ -1,5 +1,5 @@
-//! Measures the highest rate at which servers accept records. The client always sends as many unacknowledged records as
-//! the window allows, and counts each acknowledgement.
+//! Measures the highest rate at which servers accept records. The client keeps the maximum allowed number of
+//! unacknowledged records in flight, and counts each acknowledgement.
 
 use super::{Measure, Stage, Unit, costs, float, measure};
 use crate::drive::pipelined;

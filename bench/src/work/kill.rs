@@ -108,7 +108,8 @@ fn until_killed(sender: &mut Sender, window: u64, enough: u64, pid: u32) -> anyh
     if killer.join().map_or(true, |killed| killed.is_err()) {
         bail!("the server could not be killed: {broken:#}");
     }
-    // After a failed write, there may still be answers to read.
+    // The error `broken` may come from a write to the killed server. Answers that the server sent before it died may
+    // still be unread.
     let mut last = broken;
     while is_broken(&last) {
         match sender.receive() {
@@ -121,7 +122,8 @@ fn until_killed(sender: &mut Sender, window: u64, enough: u64, pid: u32) -> anyh
     Err(last)
 }
 
-// Stores the state of the sent records. Acknowledgements arrive in the order of the records.
+// Notes for each sent record whether it was acknowledged, and where it was stored. Acknowledgements arrive in the order
+// of the records, so their count tells which records were acknowledged.
 fn remember(fates: &mut Vec<Fate>, sender: &Sender) {
     let places = sender.publisher().places();
     fates.extend((0..sender.sent()).map(|turn| Fate {
@@ -163,8 +165,8 @@ mod tests {
     use super::*;
     use crate::peers::aklight::Aklight;
 
-    /// Checks records that were read back. Two records were acknowledged, at offsets 7 and 8 of
-    /// partition 0.
+    /// Checks the records in `found` as if they had been read back from a server. The check assumes that two records
+    /// were acknowledged, at offsets 7 and 8 of partition 0.
     fn read(found: &[(u64, &str)]) -> anyhow::Result<()> {
         let (way, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
         let told = |offset| Some(StoredAt { partition: 0, offset });

@@ -15,7 +15,7 @@ use crate::peers::Wanted;
 use crate::receive::Receiver;
 use crate::usage::own_cpu_seconds;
 
-/// The number of the topic that the single-topic measurement reads. It is in the middle of the thousand topics.
+/// The index of the topic that the single-topic measurement reads. It is in the middle of the thousand topics.
 const TOPIC: usize = 500;
 
 /// Measures how fast all records are read.
@@ -27,7 +27,7 @@ pub fn all(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
 }
 
-/// Measures how long it takes to read one topic of a thousand.
+/// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
 ///
 /// # Errors
 /// When the system fails.

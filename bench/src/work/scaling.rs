@@ -8,11 +8,11 @@ use crate::drive::{Sender, pipelined};
 use crate::load::Load;
 use crate::peers::Share;
 
-/// The maximum number of unacknowledged payload bytes, for any payload size. This is a quarter of the
-/// broker's own limit.
+/// The maximum number of unacknowledged payload bytes, for any payload size. This is a quarter of the broker's default
+/// limit on memory for records that are not written to disk yet.
 const WINDOW_BYTES: u64 = 64 << 20;
 
-/// The maximum number of bytes that are sent to measure one point of a curve.
+/// The maximum number of bytes that are sent to measure one data point of a chart, such as one record size.
 const POINT_BYTES: u64 = 4 << 30;
 
 /// A point of a curve in the report: its position on the x-axis, and the names of its two results (the rate and the

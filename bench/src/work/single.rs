@@ -1,7 +1,8 @@
 //! Measures how long one record takes when a producer waits for each reply before it sends the next record.
 //!
-//! The bench sleeps until the reply arrives, as such a producer does. If the server acknowledges records
-//! without syncing them to disk, most of the measured time is spent waking up two processors.
+//! The bench sleeps until the reply arrives, as such a producer does. If the server acknowledges records without
+//! syncing them to disk, most of the measured time is spent waking up the two idle CPU cores on which the server and
+//! the bench run.
 
 use super::{Measure, Stage, costs, percentiles};
 use crate::drive::one_in_flight;

@@ -5,9 +5,9 @@
 //! nothing. In the third, no more records are sent, and the tenth subscriber resumes reading. The other nine
 //! are measured in the first two phases, and the slowest of them sets the pace.
 //!
-//! The latency of a record is measured from the moment when it is handed to the socket. The producer always
-//! sends as far ahead as it may, so the latency includes the time that the record waits behind other
-//! records. It is therefore only useful for comparing the two phases. The row `live` measures latency at a
+//! The latency of a record is measured from the moment when it is handed to the socket. The producer always sends as
+//! far ahead as it may, so the latency includes the time that the record waits behind other records. This latency is
+//! therefore useful only for comparing the first phase with the second. The benchmark `live` measures latency at a
 //! moderate rate.
 //!
 //! If a server keeps its records in memory, its measured memory growth includes these records, whether or

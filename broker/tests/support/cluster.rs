@@ -1,4 +1,4 @@
-//! Starts brokers as separate processes, which form a cluster because of `--peers`.
+//! Starts brokers as separate processes. Each gets the addresses of the others in `--peers`, so they form a cluster.
 //!
 //! The system chooses the ports. They are reserved first, because every broker must know the ports
 //! of all others when it starts.

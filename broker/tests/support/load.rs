@@ -141,9 +141,9 @@ impl Told {
     }
 }
 
-/// Produces numbered records until `ended` is set. When a connection breaks, some records may be
-/// unanswered. With `once`, they are sent again with the same numbers. Without `once`, they are not
-/// sent again, because they may already be stored.
+/// Produces numbered records until `ended` is set. When a connection breaks, some records may be unanswered. A client
+/// that uses PRODUCE_ONCE (`told.once`) sends them again with the same numbers. A client that uses PRODUCE does not,
+/// because they may already be stored.
 fn produce(brokers: &[SocketAddr], told: &Told, ended: &AtomicBool) {
     let mut next = 1;
     for (connection, address) in (0..).zip(brokers.iter().cycle()) {

@@ -147,8 +147,8 @@ pub fn damage(path: &Path, text: &[u8]) {
 }
 
 fn place_of(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    // The search skips the megabytes of preallocated zeros at the end of a segment. Searching them is slow
-    // in a debug build on a busy machine, and an isolated broker would lose its leadership in the meantime.
+    // The search skips the megabytes of preallocated zeros at the end of a segment. In a debug build on a busy machine,
+    // searching them takes so long that a leader that the test has isolated would lose its leadership.
     const ZEROS: [u8; 4096] = [0; 4096];
     let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
     bytes[..bytes.len() - empty * ZEROS.len()].windows(text.len()).position(|window| window == text)

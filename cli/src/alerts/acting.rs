@@ -1,7 +1,7 @@
 //! Acknowledges alerts, mutes them, and removes mutes.
 //!
-//! Each action is a record under `actions/alerts`, which every consumer reads. An action is refused if its rule, topics
-//! or mute do not exist, because it would have no effect. The error lists the rules, topics or mutes that exist.
+//! Each action is a record under `actions/alerts`, which every consumer reads. An action that names an unknown rule,
+//! topic or mute would have no effect, so it is refused. The error lists the rules, topics or mutes that exist.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;

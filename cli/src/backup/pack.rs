@@ -30,7 +30,7 @@ const COMMITTED: &str = "committed";
 /// The names of a log's small state files. Their copies must be consistent with the segments and with each other.
 const MARKS: [&str; 3] = ["vote", "purged", "checkpoint"];
 
-/// The number of bytes that are read at once when a file is searched from its end.
+/// The number of bytes that are read at once when a file is searched backwards for its last non-zero byte.
 const PIECE_BYTES: u64 = 64 << 10;
 
 /// The maximum number of attempts to read a log that changes during the read.
@@ -178,7 +178,7 @@ fn written(file: &File, size: u64) -> io::Result<u64> {
 
 /// A consistent set of the files of one log. A copy of these files can be opened as a log.
 struct Snapshot {
-    /// The small files: their names and contents.
+    /// The names and contents of the log's small state files, such as `vote` and `committed`.
     small: Vec<(&'static str, Vec<u8>)>,
     /// The segments and their auxiliary files. The files are kept open, so that they remain readable even if
     /// the broker deletes them.

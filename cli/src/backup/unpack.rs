@@ -87,8 +87,8 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpa
         exchange(dir, &beside, &replaced, &new)?;
         Ok(unpacked)
     });
-    // Removes what is left of the unpacked backup. A failure to remove it is ignored, so that it cannot hide
-    // an error of the restore itself.
+    // Removes `beside`, the temporary folder into which the backup was unpacked. A failure to remove it is ignored, so
+    // that it cannot hide an error of the restore itself.
     let _ = fs::remove_dir_all(&beside);
     unpacked
 }
@@ -180,8 +180,8 @@ fn make(dir: &Path, folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         fs::create_dir_all(folder)?;
         let owner = fs::metadata(dir)?;
-        // A failure to change the owner is ignored, because it happens only in a container. A container has only
-        // one user, so the folder already has the right owner.
+        // `chown` may fail if this process is not root, as in a container. The error is ignored: a container has only
+        // one user, so there the folder already has the right owner.
         let _ = chown(folder, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(())
@@ -224,8 +224,8 @@ fn move_all(
 }
 
 /// Changes the owner of the restored files to the owner of `dir`, because root may restore data for a service that runs
-/// as another user. Without permission to change the owner, the files are left as they are. That happens in a
-/// container, where the user who restores the data also starts the service.
+/// as another user. If the process may not change the owner, the files are left as they are. This is the case in a
+/// container, but there the same user restores the data and starts the service.
 fn give_to_owner_of(dir: &Path, path: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(dir)?;
     let is_ours = |path: &Path| {

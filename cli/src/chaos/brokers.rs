@@ -36,7 +36,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// One broker, whether it runs or not.
 pub struct Broker {
-    /// The number of the broker.
+    /// The broker's id.
     pub id: BrokerId,
     /// The folder of the broker. If the broker has a disk of its own, the disk is mounted here.
     pub home: PathBuf,

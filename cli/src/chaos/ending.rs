@@ -38,8 +38,8 @@ const READ_AT_ONCE: u64 = 5 * FETCH_RECORDS_DEFAULT;
 /// The topics that a consumer follows, and the offsets that it has reached.
 pub type Follower = (Topics, watch::Receiver<Reached>);
 
-/// Waits until the repaired cluster has answered all clients and its brokers report the same end offsets. Reports an
-/// error if this takes too long.
+/// Called after all faults have ended. Waits until the cluster has answered all clients and all brokers report the same
+/// end offsets. Reports an error if this takes too long.
 pub async fn settle(
     course: &Course,
     stage: &watch::Sender<Stage>,
@@ -75,8 +75,8 @@ pub async fn settle(
 
 type Probes = BTreeMap<(PartitionId, bool), Offset>;
 
-/// Appends two test records to each partition, and returns their offsets. One record has an
-/// even-numbered topic, and the other has an odd-numbered topic.
+/// Appends two marker records (probes) to each partition, and returns their offsets. One has an even-numbered topic and
+/// one an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
 async fn probe(course: &Course) -> Probes {
     let mut probes = Probes::new();
     let mut broker = 0;
@@ -95,8 +95,8 @@ async fn probe_at(course: &Course, broker: usize, probes: &mut Probes) -> Result
     let partitions = link.partitions().await?;
     let connection = course.witness.connection();
     for topic in [0_u16, 1] {
-        // The broker assigns records without a key to the partitions in turn, so this loop reaches every
-        // partition.
+        // `key: 0` means that the record has no key. The broker assigns such records to the partitions in turn, so this
+        // loop reaches every partition.
         while partitions.iter().any(|p| !probes.contains_key(&(p.id, topic == 1))) {
             let record = course.witness.sends(Sending { connection, key: 0, topic, once: None });
             let ((key, payload), name) = (fields(0, record), course.witness.topic(topic));
@@ -121,8 +121,8 @@ async fn probe_at(course: &Course, broker: usize, probes: &mut Probes) -> Result
     Ok(())
 }
 
-/// Waits until a consumer has received the test records (probes) of its topics. The consumer has then
-/// also received all earlier records.
+/// Waits until a consumer has received the marker records (probes) that were written to its topics at the end of the
+/// run. The consumer has then also received all earlier records.
 async fn catches_up(topics: Topics, mut reached: watch::Receiver<Reached>, probes: &Probes) {
     let is_there = |reached: &Reached| {
         probes

@@ -14,11 +14,11 @@
 //!  all clients of the brokers ──what they observe──► witness ──► oracle ──► violations
 //! ```
 //!
-//! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk.
-//! [`producers`], [`product`] and [`consumers`] create the load; all but `product` use [`link`] for
-//! their connections. [`watch`] observes the brokers. [`witness`] reports what all of them observe to
-//! the oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits
-//! until the repaired cluster has settled and reads it, and [`story`] prints the events of the run.
+//! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
+//! [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other two use
+//! [`link`] for their connections. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the
+//! oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits until the repaired
+//! cluster has settled and reads it, and [`story`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -176,7 +176,8 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let (exit, is_clean) = block_on(chaos.with_nemesis(&mut nemesis))?;
     if args.keep || !is_clean {
         if let Some(victim) = nemesis.small_victim() {
-            // The small disk disappears when this process ends, so its files are copied.
+            // One broker runs on a small disk, for disk-full faults. That disk disappears when this process ends, so
+            // its files are copied.
             let home = &nemesis.brokers[victim].home;
             disk::copy(home, &home.with_extension("disk"))
                 .with_context(|| format!("{} cannot be copied", home.display()))?;
@@ -184,7 +185,8 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
         let folder = dir.display();
         chaos.story.line(&format!("kept data and logs of the brokers in {folder}, seed {seed}"));
     } else {
-        // Unmounts the small disk first. A folder that contains a mounted disk cannot be removed.
+        // Dropping `nemesis` unmounts the small disk that is used for disk-full faults. `dir` cannot be removed while
+        // that disk is mounted in it.
         drop(nemesis);
         fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
     }
@@ -218,7 +220,7 @@ struct Chaos {
     records_per_second: f64,
 }
 
-/// The tasks of a run and their shared state, without the task that breaks the brokers.
+/// The tasks of a run and their shared state. The task that injects faults into the brokers is not included.
 struct Cast {
     course: Course,
     stage: Sender<Stage>,
@@ -228,7 +230,8 @@ struct Cast {
 }
 
 impl Chaos {
-    /// Forms a cluster, breaks it, and checks it. Returns the exit code, and whether no error was found.
+    /// Forms a cluster, lets `nemesis` inject faults into it, and checks the results. Returns the exit code, and
+    /// whether no error was found.
     async fn with_nemesis(&self, nemesis: &mut Nemesis) -> anyhow::Result<(ExitCode, bool)> {
         let mut wishes = Wishes::new()?;
         let formed = async {
@@ -270,7 +273,7 @@ impl Chaos {
         };
         let copies = tokio::select! {
             copies = ended => copies,
-            // A signal at this point ends the run without the checks.
+            // A signal at this point ends the run without the final checks of the records.
             exit = wishes.next() => return Ok((ExitCode::from(exit), true)),
         };
         for broker in &mut nemesis.brokers {
@@ -374,8 +377,8 @@ impl Chaos {
         Cast { course, stage, producers, followers, others }
     }
 
-    /// Waits until the repaired cluster has answered all clients and its brokers agree. Then reads the records that
-    /// every broker holds.
+    /// Waits until the repaired cluster has answered all clients and its brokers agree. Then reads each broker's copy
+    /// of the records, and returns how many records each broker holds.
     async fn end(&self, cast: &mut Cast) -> Vec<u64> {
         let Cast { course, stage, producers, followers, .. } = cast;
         ending::settle(course, stage, producers, followers, &self.story).await;
@@ -383,7 +386,7 @@ impl Chaos {
         ending::read_copies(course).await
     }
 
-    /// Prints the report. Returns the exit code, and whether no error was found.
+    /// Prints the report. Returns the exit code, and true if the run found no error.
     fn close(
         &self,
         mut cast: Cast,

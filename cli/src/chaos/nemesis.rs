@@ -1,9 +1,8 @@
 //! Breaks the cluster with one fault after another. The seed chooses the faults, and each is repaired before the next.
 //!
-//! Invariant: every fault can be repaired. In a cluster of several brokers, at most one broker is broken
-//! at a time. The only exception kills all brokers at once with SIGKILL, which leaves their disks
-//! intact. [`Nemesis::heal`] repairs everything from any state, even when a fault was interrupted
-//! halfway.
+//! Invariant: every fault can be repaired. In a cluster of several brokers, at most one broker is broken at a time. The
+//! only exception is a fault that kills all brokers at once with SIGKILL. That fault leaves their disks intact.
+//! [`Nemesis::heal`] repairs everything from any state, even when a fault was interrupted halfway.
 //!
 //! Two kinds of faults are tested elsewhere: the simulation cuts single connections and loses packets, and `.ci/chaos`
 //! cuts the network of containers.
@@ -87,7 +86,7 @@ pub struct Nemesis {
     pub broken: Broken,
     /// The small disk that is used for disk-full faults, and the index of the broker that has it.
     small: Option<(usize, SmallDisk)>,
-    /// The index of the broker that simulates a failure.
+    /// The index of the broker that was told over HTTP to simulate a fault, until that fault is ended.
     feigning: Option<usize>,
     http: Http,
     clock: SharedClock,
@@ -96,7 +95,7 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Prepares to break these brokers. Does not start or break any of them yet.
+    /// Creates the fault injector for these brokers. It starts no broker and injects no fault yet.
     pub fn new(
         brokers: Vec<Broker>,
         small: Option<(usize, SmallDisk)>,

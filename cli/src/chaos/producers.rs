@@ -129,8 +129,8 @@ impl ProducerTask {
         let connection = self.course.witness.connection();
         let mut owed = VecDeque::new();
         let ended = self.converse(&mut link, connection, &mut owed).await;
-        // The outcome of these records is unknown for now. A producer that uses the command PRODUCE_ONCE sends them
-        // again and learns their outcome later.
+        // The connection has ended, so the outcome of the unanswered records (`owed`) is unknown for now. A producer
+        // that uses the command PRODUCE_ONCE sends them again and learns their outcome later.
         owed.iter().for_each(|owed: &Owed| self.answered(owed, Outcome::Unknown));
         ended
     }
@@ -153,9 +153,9 @@ impl ProducerTask {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
                 leaves |= self.take(&reply, owed)?;
             }
-            // The producer waits for the outstanding answers before it closes the connection, so that fewer outcomes
-            // are unknown. It then connects to another broker. If it uses PRODUCE_ONCE, it sends its unanswered
-            // records again there.
+            // When the producer `leaves` this broker, it first waits for the outstanding answers (`owed`), so that
+            // fewer records have an unknown outcome. It then connects to another broker. If it uses PRODUCE_ONCE, it
+            // sends its unanswered records again there.
             leaves |= self.course.is_at(Stage::Draining);
             if leaves && owed.is_empty() {
                 return Ok(());
@@ -264,7 +264,7 @@ pub fn key_of(rng: &mut SmallRng, producer: u32) -> u32 {
     }
 }
 
-/// Returns the number of a random topic.
+/// Returns a random topic id.
 pub fn topic_of(rng: &mut SmallRng) -> u16 {
     rng.random_range(0..TOPICS)
 }

@@ -27,7 +27,7 @@ use super::witness::Sending;
 /// The interval at which the producer sends the records that are due.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The maximum number of records that wait for an answer. The other producers have the same limit.
+/// The maximum number of records that wait for an answer. The producers in `producers.rs` have the same limit.
 const WAITING_MAX: usize = 512;
 
 /// How long the client waits for a broker's reply. The value is shorter than the client's default, to

@@ -6,9 +6,9 @@ use super::nemesis::Broken;
 use super::story::Story;
 use super::witness::{Silence, Witness};
 
-/// The results of a run that do not come from its clients.
+/// The results of a chaos run, apart from what its clients observed.
 pub struct Report {
-    /// The number of faults, if this program caused them.
+    /// The number of injected faults of each kind, or `None` if this program did not inject faults itself.
     pub broken: Option<Broken>,
     /// The number of records that each broker holds at the end.
     pub copies: Vec<u64>,

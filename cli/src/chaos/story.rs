@@ -13,7 +13,7 @@ pub struct Story {
 }
 
 impl Story {
-    /// Takes the printed times from this clock.
+    /// Creates a printer of events. `clock` gives the time that is printed with each event.
     pub fn new(clock: SharedClock) -> Self {
         Self { clock }
     }

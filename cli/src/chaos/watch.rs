@@ -18,7 +18,7 @@ use super::link::Link;
 use super::story::Story;
 use crate::connect::http_beside;
 
-/// How often the brokers are asked.
+/// How often the brokers are asked for their end offsets and leaders.
 const ASK_EVERY: Duration = Duration::from_millis(700);
 
 /// How long a broker may take to answer. The time is long, because the broker may have to wait for other
@@ -103,7 +103,7 @@ impl Http {
         groups.iter().filter_map(leader).collect()
     }
 
-    /// Tells a broker to simulate a failure, or to stop the simulation (`alive`).
+    /// Tells a broker to simulate a failure. If `fault` is `alive`, the broker stops simulating it.
     ///
     /// # Errors
     /// The reason why the broker refused or did not answer.

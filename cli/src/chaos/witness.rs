@@ -16,13 +16,13 @@ use aklight_common::wire::Reply;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Term};
 use aklight_oracle::{Counts, Event, Limits, Once, Oracle, Outcome, RecordId, Seen, Violation};
 
-/// The number of topics to which records are sent. Half of them have even numbers, half odd ones.
+/// The number of topics to which records are sent. Topics are numbered, and a consumer follows all of them, the even
+/// ones or the odd ones.
 pub const TOPICS: u16 = 16;
 
-/// The maximum time, in seconds, that the cluster may take to recover after the last fault. It must then
-/// serve all clients, and all brokers must hold the same records. The time allows for an election or two
-/// and a restart of every broker. It also allows for a client's timeout (10 s) and its wait between
-/// attempts (5 s).
+/// The maximum time, in seconds, that the cluster may take to recover after the last fault. By then, the cluster must
+/// serve all clients, and all brokers must hold the same records. The time allows for an election or two and a restart
+/// of every broker. It also allows for a client's timeout (10 s) and its wait between attempts (5 s).
 pub const SETTLE_MAX_S: u64 = 60;
 
 /// How long brokers keep records. They run with the default of `--retention-hours`, which is seven days.
@@ -44,7 +44,7 @@ pub enum Topics {
 }
 
 impl Topics {
-    /// Returns the numbers of these topics.
+    /// Returns the index of each topic in this set.
     fn numbers(self) -> Vec<u16> {
         (0..TOPICS).filter(|topic| self.holds(*topic)).collect()
     }
@@ -61,11 +61,11 @@ impl Topics {
 /// How a record is sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Sending {
-    /// The number of the connection.
+    /// The id of the connection.
     pub connection: u32,
-    /// The number of the record's key, or 0 if the record has no key.
+    /// The id of the record's key, or 0 if the record has no key.
     pub key: u32,
-    /// The number of the record's topic.
+    /// The id of the record's topic.
     pub topic: u16,
     /// The producer and the sequence number, if the record is sent with PRODUCE_ONCE.
     pub once: Option<Once>,
@@ -76,7 +76,7 @@ pub struct Sending {
 pub struct Silence {
     /// The length of the time without an ACK, in microseconds.
     pub longest_us: u64,
-    /// The time at which the next ACK arrived, on the clock of the run.
+    /// The time of the ACK that ended the longest period without ACKs, in microseconds on the chaos run's clock.
     pub ended_us: u64,
 }
 
@@ -148,14 +148,14 @@ impl Witness {
         })?)
     }
 
-    /// Returns a number for a new connection.
+    /// Returns an id for a new connection.
     pub fn connection(&self) -> u32 {
         let mut state = self.state();
         state.next_connection += 1;
         state.next_connection
     }
 
-    /// Reports that a new record is about to be sent. Returns the number of the record.
+    /// Reports that a new record is about to be sent. Returns the id that the record is given.
     pub fn sends(&self, sending: Sending) -> RecordId {
         let mut state = self.state();
         let record = RecordId(state.next_record);
@@ -164,7 +164,7 @@ impl Witness {
         record
     }
 
-    /// Reports that a record is about to be sent again, under the same number.
+    /// Reports that a record is about to be sent again, with the same record id.
     pub fn sends_again(&self, record: RecordId, sending: Sending) {
         self.observe(&sent(record, sending));
     }
@@ -203,7 +203,7 @@ impl Witness {
         self.observe(&Event::Confirmed { consumer, partition, upto });
     }
 
-    /// Reports that a broker is about to be asked for the end offsets of the partitions. Returns the number of this
+    /// Reports that a broker is about to be asked for the end offsets of the partitions. Returns an id for this
     /// request.
     pub fn asks_ends(&self) -> u64 {
         let mut state = self.state();
@@ -213,9 +213,8 @@ impl Witness {
         question
     }
 
-    /// Reports the end offset that a broker returned for a partition. `life` identifies the broker's
-    /// process, and differs after a restart. The caller passes the number of its connection as `life`,
-    /// because a connection never outlives the process.
+    /// Reports the end offset that a broker returned for a partition. `life` is a number that must change whenever the
+    /// broker restarts. The caller passes the id of its connection as `life`, because no connection survives a restart.
     pub fn end_seen(&self, broker: BrokerId, life: u32, end: (PartitionId, Offset), question: u64) {
         let (partition, end) = end;
         let question = Some(question);
@@ -257,7 +256,7 @@ impl Witness {
         self.observe(&Event::CopyBegins { broker, partition, start });
     }
 
-    /// Reports a record in a broker's copy.
+    /// Reports that a record was found in a broker's copy of a partition.
     pub fn stored(&self, broker: BrokerId, seen: Seen) {
         self.observe(&Event::Stored { broker, seen });
     }
@@ -330,7 +329,8 @@ fn number(field: &[u8]) -> Option<u64> {
     }
 }
 
-/// Returns the FNV-1a hash of the fields and their boundaries. The hash is enough to detect that a record has changed.
+/// Returns the FNV-1a hash of the fields, with a separator after each. The hash is enough to detect that a record has
+/// changed.
 fn digest(fields: &[&[u8]]) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0100_0000_01b3;
@@ -391,8 +391,8 @@ mod tests {
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
             let record = witness.sends(sending);
             clock.advance_us(later_us);
-            // The witness measures the longest time without an ACK. A record with an unknown outcome must not
-            // interrupt that time.
+            // `witness` measures the longest time without an ACK. An answer with `Outcome::Unknown` must not count as
+            // an ACK.
             let unknown = witness.sends(sending);
             witness.answered(unknown, Outcome::Unknown);
             witness.answered(record, Outcome::Acked(PartitionId(0), Offset(offset)));

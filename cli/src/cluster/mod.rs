@@ -102,7 +102,8 @@ pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Parses the number of a broker, written as `2` or as `broker2`, which is its name in containers and in `up`.
+/// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in
+/// `aklight up`.
 pub fn broker_id(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix("broker").unwrap_or(text);
     match digits.parse() {

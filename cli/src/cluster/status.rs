@@ -67,7 +67,7 @@ async fn watch(http: &mut Http, output: &mut Output) -> anyhow::Result<()> {
             }
         };
         match output.format() {
-            // Each state is one line, for programs that read lines.
+            // Each snapshot of the cluster is printed as one line, so that programs can read the output line by line.
             Format::Json => output.line(&value.to_string())?,
             Format::Table => {
                 if let Some(before) = &before {

@@ -7,9 +7,8 @@ use serde::Deserialize;
 
 use crate::output::printable;
 
-/// The threshold, in log entries behind the leader, for the message that a replica has caught up. The
-/// message is printed when the replica's lag falls below this value. Smaller lags are ignored, because
-/// they appear and disappear all the time under load.
+/// A replica is reported as caught up when its lag behind the leader falls below this number of log entries. Changes
+/// below this limit are not reported, because small lags come and go all the time under load.
 const BEHIND_NOTED: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.
@@ -18,7 +17,7 @@ const BEHIND_NOTED: u64 = 1_000;
 pub struct View {
     /// The name of the cluster.
     pub cluster: String,
-    /// The number of the broker that reported this state.
+    /// The id of the broker that reported this state.
     pub answered_by: u64,
     /// The members of the cluster.
     pub brokers: Vec<Broker>,
@@ -58,7 +57,7 @@ struct Replica {
 }
 
 impl View {
-    /// Returns the number of each member, and its address for clients.
+    /// Returns the id of each broker, and its address for clients.
     pub fn members(&self) -> impl Iterator<Item = (u64, &str)> {
         self.brokers.iter().map(|broker| (broker.id, broker.address.as_str()))
     }

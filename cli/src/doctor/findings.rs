@@ -92,7 +92,7 @@ impl Finding {
     }
 }
 
-/// Returns the findings for these answers. `version` is the version of this program.
+/// Examines a broker's answers to `aklight doctor`, and returns the findings. `version` is the version of this program.
 pub fn examine(answers: &Answers, version: &str) -> Vec<Finding> {
     let mut findings = brokers(&answers.cluster, version);
     findings.extend(clock(answers));

@@ -109,7 +109,8 @@ impl Alert {
         }
     }
 
-    /// Returns the text of the alert without the name of its subject, which is shown separately.
+    /// Returns the text of the alert without the subject at its beginning. The subject, such as the container's name,
+    /// is shown separately.
     pub fn happened(&self) -> &str {
         let text = self.text.strip_prefix(&subject(&self.topic)).unwrap_or(&self.text);
         text.trim_start_matches(':').trim_start()
@@ -138,8 +139,8 @@ pub enum Deed {
 }
 
 impl Deed {
-    /// Returns the record to store under `actions/alerts`. Its field `match` is a pattern. The alert's topic contains
-    /// no wildcards, so it matches only itself.
+    /// Returns the record that requests this action, for the topic `actions/alerts`. The record's field `match` takes a
+    /// pattern. It is set to the alert's topic, which has no wildcards and so matches no other topic.
     pub fn record(self, alert: &Alert, by: &str, now_ms: u64) -> String {
         let action = match self {
             Self::Acknowledge => "acknowledge",

@@ -35,7 +35,7 @@ const FILTER_CHARS_MAX: usize = 255;
 /// A page of the screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Page {
-    /// Hosts and containers.
+    /// The page that lists hosts and containers.
     Containers,
     /// Alerts.
     Alerts,
@@ -43,7 +43,7 @@ pub enum Page {
     Cluster,
 }
 
-/// The pages, in the order of their numbers.
+/// The pages, in the order in which the screen numbers them, from 1 to 3.
 pub const PAGES: [Page; 3] = [Page::Containers, Page::Alerts, Page::Cluster];
 
 /// The state of the connection to a broker.
@@ -84,8 +84,8 @@ pub struct App {
     pub model: Model,
     /// The state of the connection to a broker.
     pub link: Link,
-    /// Whether the stored records have been read. Until then, the list may be empty even though containers
-    /// exist.
+    /// Whether the stored records have been read from the broker. While this is false, the container list may be empty
+    /// even though containers exist.
     pub loaded: bool,
     /// The current page.
     pub page: Page,
@@ -149,12 +149,12 @@ impl App {
         }
     }
 
-    /// Returns the containers in the order of the list.
+    /// Returns the containers in the order in which the screen lists them.
     pub fn rows(&self) -> Vec<Row<'_>> {
         rows(&self.model, &self.filter, self.sort, self.now_ms)
     }
 
-    /// Returns the alerts in the order of the list.
+    /// Returns the alerts in the order in which the screen lists them.
     pub fn alerts(&self) -> Vec<(&String, &Alert)> {
         let shown = |(_, alert): &(&String, &Alert)| alert.is_shown(self.now_ms);
         let mut alerts: Vec<_> = self.model.alerts.iter().filter(shown).collect();
@@ -217,8 +217,8 @@ impl App {
         None
     }
 
-    /// Sets the app's current time to `broker_ms`, and remembers the difference between the broker's clock
-    /// and the local clock. The app uses its current time as the reference for all timestamps.
+    /// Sets the app's current time to `broker_ms`, and remembers the difference between the broker's clock and the
+    /// local clock. All timestamps are compared with the app's current time.
     pub fn compare(&mut self, broker_ms: u64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         self.ahead_ms = self.ahead_ms.saturating_add(signed(broker_ms) - signed(self.now_ms));

@@ -31,13 +31,13 @@ const DAY_MS: u64 = 86_400_000;
 /// A request to a broker.
 #[derive(Debug, Clone)]
 pub enum Ask {
-    /// The newest record of each topic that is shown.
+    /// Requests the newest record of every topic that `aklight top` displays.
     Newest,
     /// The CPU samples of the last minutes, of all hosts and containers.
     LastMinutes,
     /// The samples and events of a container, and its means per minute (rollups).
     Everything(Key),
-    /// The brokers of the cluster, and the leaders.
+    /// The brokers of the cluster, and the leader of each partition.
     Cluster,
     /// The broker's time.
     Time,
@@ -51,19 +51,19 @@ pub enum Ask {
 pub enum BrokerAnswer {
     /// Stored records.
     Stored(Vec<Message>),
-    /// The samples and events of a container, and its means per minute (rollups).
+    /// A container, its samples and events, and its one-minute averages (rollups).
     Everything(Key, Vec<Message>, Vec<Message>),
     /// The state of the cluster.
     Cluster(Box<Members>),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
-    /// The action has been stored.
+    /// The broker has stored the user's action on an alert.
     Acted(Deed, String),
     /// The request failed, for this reason.
     Failed(Ask, String),
 }
 
-/// The cluster, as clients see it and as the brokers see each other.
+/// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
 #[derive(Debug, Default)]
 pub struct Members {
     /// The information that every broker gives over the line protocol.
@@ -71,7 +71,7 @@ pub struct Members {
     /// The state of the cluster, as one broker reports it over HTTP. `None` if no broker answered over HTTP,
     /// or if the answer was about another cluster.
     pub view: Option<View>,
-    /// When the information was received, in milliseconds.
+    /// When the information was requested, in Unix milliseconds.
     pub at_ms: u64,
 }
 

@@ -64,7 +64,7 @@ impl<T> Newest<T> {
 /// The CPU use at one time.
 #[derive(Debug, Clone, Copy)]
 pub struct Cpu {
-    /// Percent of one CPU.
+    /// The CPU use, in percent of one CPU.
     pub percent: f64,
     /// How many CPUs there are.
     pub cpus: f64,
@@ -73,7 +73,7 @@ pub struct Cpu {
 }
 
 impl Cpu {
-    /// Returns the CPU use as a share of the limit, or of all CPUs if there is no limit. The share can be higher than
+    /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
     /// 1.
     pub fn share(&self) -> f64 {
         let most = if self.limit_cpus > 0.0 { self.limit_cpus } else { self.cpus.max(1.0) };
@@ -113,18 +113,19 @@ impl Flow {
 pub struct Usage {
     /// When the newest sample arrived.
     pub seen_ms: u64,
-    /// The metric that is measured most often. `interval_ms` is its interval.
+    /// The name of the container's most frequently sampled metric. The field `interval_ms` holds that metric's sampling
+    /// interval.
     pace: String,
-    /// The time of the newest sample of the metric `pace`.
+    /// The time of the newest sample of the most frequently sampled metric.
     pace_ts: u64,
     interval_ms: u64,
-    /// CPU now.
+    /// The current CPU use.
     pub cpu: Newest<Cpu>,
-    /// Memory now.
+    /// The current memory use.
     pub memory: Newest<Memory>,
-    /// Network now.
+    /// The current network traffic.
     pub network: Newest<Flow>,
-    /// Disk now.
+    /// The current disk traffic.
     pub disk: Newest<Flow>,
     /// The CPU use of the last minutes, in percent of one CPU.
     pub cpu_series: Series,
@@ -137,7 +138,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Adds a sample. Returns false if this type has no field for the metric.
+    /// Adds a sample. Returns false if `Usage` has no field for the metric.
     fn take(&mut self, metric: &str, payload: &Payload) -> bool {
         let ts = payload.ts();
         match metric {
@@ -170,7 +171,7 @@ impl Usage {
         true
     }
 
-    /// Returns how long ago the newest sample arrived, if the next one is overdue.
+    /// Returns the time since the newest sample arrived, or `None` if the next sample is not overdue yet.
     pub fn silent_ms(&self, now_ms: u64) -> Option<u64> {
         let silent = now_ms.saturating_sub(self.seen_ms);
         (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
@@ -190,8 +191,8 @@ impl Usage {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
-        // The metric with the shortest interval determines when the next sample is due. If samples of that
-        // metric stop arriving, another metric takes its place.
+        // `self.pace` names the metric with the shortest interval, which determines when the next sample is due. If
+        // samples of that metric stop arriving, another metric becomes `self.pace`.
         let ts = payload.ts();
         let is_old = ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.pace_ts;
         let is_needless = interval_ms >= self.interval_ms
@@ -291,7 +292,7 @@ impl ContainerState {
 pub struct Info {
     /// The container's ID, which has twelve digits.
     pub id: String,
-    /// The image from which it was created.
+    /// The image from which the container was created.
     pub image: String,
     /// When it was started, in Unix milliseconds.
     pub started_ms: u64,
@@ -336,7 +337,8 @@ pub struct Event {
     pub details: String,
     /// Whether the event is a problem.
     pub bad: bool,
-    /// The CPU use in the minute before the event, in percent of one CPU, if the record contains it.
+    /// The CPU use in the minute before the event, in percent of one CPU. Empty if the event's record has no such
+    /// values.
     pub last_cpu: Vec<f64>,
     /// The memory use in the minute before the event, in percent of the limit.
     pub last_memory: Vec<f64>,
@@ -375,7 +377,8 @@ impl Event {
 pub struct Container {
     /// The resources that the container uses.
     pub usage: Usage,
-    /// The newest value and the limit of each metric that has no field of its own. A limit of 0 means none.
+    /// The newest value and the limit of each metric that is not stored in another field of this struct. A limit of 0
+    /// means none.
     numbers: BTreeMap<Metric, Newest<(f64, f64)>>,
     /// How many times the container engine restarted the container.
     pub restarts: Newest<u64>,
@@ -406,12 +409,14 @@ impl Container {
         }
     }
 
-    /// Returns the newest value of one of the metrics in `numbers`.
+    /// Returns the newest value of a metric. Only the metrics in the map `numbers` are found, not those that have their
+    /// own field in this struct.
     pub fn number(&self, metric: Metric) -> Option<f64> {
         self.numbers.get(&metric)?.get().map(|(value, _)| *value)
     }
 
-    /// Returns the newest values of the metrics in `numbers`, each with its limit. A limit of 0 means none.
+    /// Returns the description, the newest value and the limit of each metric in the map `numbers`. These are the
+    /// metrics that are not stored in other fields. A limit of 0 means none.
     pub fn numbers(&self) -> impl Iterator<Item = (About, f64, f64)> {
         let known = |(metric, newest): (&Metric, &Newest<(f64, f64)>)| {
             newest.get().map(|(value, limit)| (metric.about(), *value, *limit))

@@ -14,9 +14,9 @@ use super::series::{ROLLUPS_MAX, Series};
 /// The time span of the charts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Span {
-    /// Five minutes, from samples.
+    /// Five minutes, drawn from individual samples.
     Minutes5,
-    /// An hour, from means per minute.
+    /// One hour. The charts show one-minute averages.
     Hour,
     /// Six hours.
     Hours6,
@@ -115,7 +115,7 @@ pub struct Detail {
     pub span: Span,
     /// The position of the selected event, counted from the newest; `None` until the user selects one.
     event: Option<usize>,
-    /// Whether the stored records have been read.
+    /// Whether the container's past records have been fetched from the broker.
     pub loaded: bool,
     /// The CPU use, in percent of one CPU.
     pub cpu: Minutes,
@@ -128,7 +128,7 @@ pub struct Detail {
 }
 
 impl Detail {
-    /// Creates the details before any record has been read.
+    /// Creates the detail view of the container `key`. It holds no records yet.
     pub fn new(key: Key) -> Self {
         Self {
             key,
@@ -157,15 +157,15 @@ impl Detail {
         minutes.take(payload.ts(), payload.amount("value"), payload.amount("count"));
     }
 
-    /// Returns the position of the selected event. If the user has selected no event, the default is the
-    /// newest event whose record includes samples of the preceding minute.
+    /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
+    /// that comes with CPU samples from the minute before it.
     pub fn chosen_event(&self, events: &[Event]) -> usize {
         let telling = || events.iter().rev().position(|event| !event.last_cpu.is_empty());
         let chosen = self.event.or_else(telling).unwrap_or(0);
         chosen.min(events.len().saturating_sub(1))
     }
 
-    /// Selects an event.
+    /// Selects the container event with the index `at`, or none.
     pub fn choose_event(&mut self, at: Option<usize>) {
         self.event = at;
     }

@@ -134,8 +134,8 @@ fn whoever() -> String {
     }
 }
 
-/// Sets the app's clock to the broker's time. If the broker is too old a version to report its time, the
-/// app keeps using this machine's clock.
+/// Sets the app's clock to the broker's time. If the broker's version is too old to report the time, the app keeps
+/// using this machine's clock.
 pub async fn set_clock(client: &mut Client, app: &mut App) {
     if let Ok(now_ms) = client.time_ms().await {
         app.compare(now_ms);

@@ -5,10 +5,9 @@
 //! it as late. The difference between its timestamp and the current time is therefore the error of the
 //! machine's clock. All timestamps from that machine are corrected by this difference.
 //!
-//! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above
-//! the limit, the model drops the entries that were removed or have been silent for the longest time.
-//! Among the containers that are shown, ended ones are dropped before running ones, because they may be
-//! far more numerous.
+//! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above the limit, the
+//! model drops the entries that were removed or have been silent for the longest time. Among the containers that are
+//! shown, ended ones are dropped first, because they may far outnumber the running ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +24,12 @@ use crate::watchers::{SILENT_MS, Watcher};
 /// looks after.
 const HOSTS_MAX: usize = 256;
 
-/// The limit on the number of containers, which bounds the model's memory. When the model holds twice
-/// this number, it drops containers until this number remains. It prefers to keep running and recently
-/// seen containers. A container with five minutes of samples takes about 30 KiB.
+/// The limit on the number of containers, which bounds the model's memory. When the model holds twice this number, it
+/// drops containers until this number remains. Containers that are running or were seen recently are dropped last. A
+/// container with five minutes of samples takes about 30 KiB.
 const CONTAINERS_MAX: usize = 2000;
 
-/// The maximum number of alerts.
+/// The maximum number of alerts that are kept in memory.
 const ALERTS_MAX: usize = 1000;
 
 /// The largest difference between a sample's timestamp and the broker's time that is not treated as a
@@ -41,7 +40,7 @@ const CLOCK_TOLERANCE_MS: u64 = 10_000;
 /// How a record was received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// The record was stored just now.
+    /// The record arrived live, just after the broker stored it.
     Live,
     /// The record was stored some time ago.
     Stored,
@@ -68,7 +67,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// Adds the newest record of each topic. Records of removed containers are skipped, however many there are.
+    /// Adds `messages`, which holds the newest stored record of each topic. Records of removed containers are skipped.
     ///
     /// The descriptions of containers are added after all samples. Otherwise a container could be dropped
     /// before its samples are added: a container without samples counts as hidden, and hidden containers are
@@ -150,7 +149,7 @@ impl Model {
         true
     }
 
-    /// Returns the consumers that were not forgotten, and whether each one is working.
+    /// Returns the consumers, and whether each one is working. Consumers that a user has removed are left out.
     pub fn watchers(&self, now_ms: u64) -> impl Iterator<Item = Watcher> {
         let known = self.consumers.values().filter(|(_, watcher)| !watcher.forgotten);
         known.map(move |(heard_ms, watcher)| {
@@ -222,7 +221,7 @@ impl Model {
         }
         self.alerts.insert(topic.to_owned(), alert);
         if self.alerts.len() > ALERTS_MAX {
-            // Alerts that are over are dropped before those that still fire, the oldest first.
+            // Drop the oldest alert that has ended. If none has ended, drop the oldest alert.
             let least = self.alerts.iter().min_by_key(|(_, a)| (!a.is_over(), a.ts_ms));
             if let Some(topic) = least.map(|(topic, _)| topic.clone()) {
                 self.alerts.remove(&topic);
@@ -231,9 +230,9 @@ impl Model {
     }
 }
 
-/// Shrinks `all` to `kept` entries once it has grown to twice that size. The entries with the highest
-/// rank remain. Entries are ranked first by whether they are shown, then by whether they run, and then
-/// by the arrival time of their newest sample. Returns how many of the dropped entries were shown.
+/// `all` is a map of containers or hosts. If it has at least `2 * kept` entries, shrinks it to `kept` entries. The
+/// entries with the highest rank remain. Entries are ranked first by whether they are shown, then by whether they are
+/// running, and then by the arrival time of their newest sample. Returns how many of the dropped entries were shown.
 fn make_room<K: Clone + Ord, V>(
     all: &mut BTreeMap<K, V>,
     kept: usize,

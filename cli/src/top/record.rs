@@ -1,4 +1,4 @@
-//! Reads records: which host or container a topic names, and the numbers of the payload.
+//! Parses records: takes the host or container from the topic, and the measured values from the payload.
 //!
 //! MONITORING.md describes the format. Unknown fields are ignored, because a producer of a later version
 //! may send more fields. Malformed fields are ignored too, because a faulty producer must not crash this
@@ -9,13 +9,13 @@ use serde_json::Value;
 
 use crate::output::printable;
 
-/// The prefix of the topics of rollups, which hold means per minute. The topic of the samples follows the prefix.
+/// The topic prefix of one-minute rollups (means per minute). It is followed by the topic name of the samples.
 pub const ROLLUP: &str = "rollup/1m/";
 
-/// A container: its producer and its name, both as written in topics.
+/// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// The producer, which stands for the host.
+    /// The name of the producer. It identifies the container's host.
     pub producer: String,
     /// The container's name, escaped for use as a level of a topic.
     pub container: String,

@@ -11,7 +11,7 @@ use super::figures;
 use super::model::Model;
 use super::record::Key;
 
-/// Whether a word is good or bad news.
+/// Whether a displayed status, such as a container's state, is good or bad news.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tone {
     /// Something is wrong.
@@ -20,14 +20,14 @@ pub enum Tone {
     Warn,
     /// Everything is in order.
     Good,
-    /// Neither good nor bad news.
+    /// A neutral status, which is neither good nor bad.
     Quiet,
 }
 
 /// A container in the list.
 #[derive(Debug)]
 pub struct Row<'a> {
-    /// The producer and the name of the container.
+    /// The name of the producer and the name of the container.
     pub key: &'a Key,
     /// The container.
     pub container: &'a Container,
@@ -119,7 +119,7 @@ pub enum Column {
     Disk,
     /// Processes and threads.
     Pids,
-    /// Restarts.
+    /// The number of restarts.
     Restarts,
     /// How long the container has been running.
     Uptime,
@@ -214,7 +214,8 @@ enum Kind {
 }
 
 impl Filter {
-    /// Reads a filter. Text with a wildcard is a pattern, and other text is a part of a name.
+    /// Parses a filter. Text with a wildcard is a topic pattern. Other text is searched for in each container's name,
+    /// image and status.
     pub fn new(text: &str) -> Self {
         let trimmed = text.trim();
         let kind = match trimmed {

@@ -1,10 +1,10 @@
 //! Takes over the terminal, gives it back, and suspends the process on request.
 //!
 //! Invariant: the terminal is restored however the process ends, except by `kill -9`. When the program ends normally or
-//! with an error, [`Screen`] is dropped, which restores the terminal. After a panic in any thread, the hook that
-//! ratatui installs restores it. Signals are handled as events, like keys. Ctrl-Z arrives as a key, and `kill -TSTP` as
-//! a signal that is blocked. In both cases the terminal is given back before the process is stopped. The kernel then
-//! decides whether there is a shell that can continue the process.
+//! with an error, [`Screen`] is dropped, which restores the terminal. After a panic in any thread, ratatui's panic hook
+//! restores the terminal. Signals are handled as events, like keys. Ctrl-Z arrives as a key. The signal of `kill -TSTP`
+//! is blocked, and a separate thread reads it. In both cases the program restores the terminal and then suspends
+//! itself. If there is no shell that could resume the process, the kernel does not suspend it.
 
 use std::io::{self, stdout};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Screen {
         }
     }
 
-    /// Gives the terminal back, stops the process until it is continued, and takes over the terminal again.
+    /// Restores the terminal for the shell, stops the process until it is continued, and takes over the terminal again.
     pub fn suspend(&mut self, stops: &Stops) -> io::Result<()> {
         give_back();
         stops.stop()?;
@@ -80,7 +80,7 @@ impl Drop for Screen {
     }
 }
 
-/// Gives the terminal back. Errors are ignored, because the terminal may be closed already.
+/// Restores the terminal to its normal mode. Errors are ignored, because the terminal may be closed already.
 fn give_back() {
     let _ = ratatui::try_restore();
     show_cursor();
@@ -97,14 +97,15 @@ pub struct Stops {
     asked: Arc<Notify>,
 }
 
-/// Blocks SIGTSTP in the calling thread. Threads that are started later inherit the block, so this
-/// function must be called before any other thread is started.
+/// Blocks SIGTSTP in the calling thread. Only threads that are started later inherit the signal mask, so this function
+/// must be called before any other thread is started.
 pub fn hold_back_stops() -> io::Result<()> {
     SigSet::from(Signal::SIGTSTP).thread_block().map_err(io::Error::from)
 }
 
 impl Stops {
-    /// Starts a thread that reads the blocked signal. The thread ends with the process.
+    /// Starts a thread that waits for SIGTSTP (Ctrl-Z), which `hold_back_stops` has blocked. The thread ends with the
+    /// process.
     pub fn new() -> io::Result<Self> {
         let signals = SigSet::from(Signal::SIGTSTP);
         let held_back = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;

@@ -41,7 +41,7 @@ impl Series {
         }
     }
 
-    /// Returns the samples, the oldest first, as milliseconds and value.
+    /// Returns the samples, the oldest first. Each is a pair of a timestamp in milliseconds and a value.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, f64)> + '_ {
         self.samples.iter().copied()
     }

@@ -122,7 +122,7 @@ pub async fn show(mut app: App, theme: Theme, asker: Asker, every: Duration) -> 
     }
 }
 
-/// When the next frame is due.
+/// Keeps track of when the screen must be drawn next.
 struct Frames {
     every_ms: u64,
     drawn_ms: u64,
@@ -147,7 +147,7 @@ impl Frames {
     }
 }
 
-/// The requests in progress.
+/// The requests to the broker that are not answered yet.
 struct Asks {
     asker: Asker,
     under_way: JoinSet<BrokerAnswer>,

@@ -192,8 +192,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
         [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
     {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
-        // A stored record has a time of measurement, but no time of arrival. So the app cannot tell from this
-        // record whether the machine's clock is wrong.
+        // `store` gives the app a record from the broker's log, for which it knows the time of measurement but no time
+        // of arrival. So only the live records below (`hear`) can show that the machine's clock is wrong.
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {
@@ -578,12 +578,12 @@ fn what_runs_is_listed_however_many_came_and_went() {
     };
     let removed =
         |name: &str| record(&format!("info/docker/web/{name}"), 90, &json!({ "value": 0 }));
-    // `newest` in `ask.rs` returns the records in this order: first the `info` records, sorted by
+    // The test stores the records in the order in which `ask::newest` returns them: first the `info` records, sorted by
     // name, and then the samples, sorted by name.
     let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
     let mut stored: Vec<Message> = jobs.iter().map(|name| removed(name)).collect();
     stored.extend(jobs.iter().map(|name| state(name, 100)));
-    // The end of some containers was never reported, because their producer was stopped first.
+    // These containers were never reported as removed, because their producer stopped while they were still running.
     stored.extend((0..9000).map(|n| state(&format!("lost-{n}"), 600)));
     stored.extend(running("web", 1.0, 1));
     store(&mut app, stored);

@@ -1,4 +1,4 @@
-//! One process that `up` runs: starts it, reads its output, ends it, and plans its restart.
+//! Manages one child process of `aklight up`: starts it, reads its output, ends it, and plans its restart.
 //!
 //! The child is in a process group of its own. Ctrl-C in the terminal therefore reaches only `up`, which ends the
 //! processes in order. If `up` dies unexpectedly, the kernel ends the child.
@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 /// A process and its state.
 pub struct Service {
-    /// The name of the process, which is also its ID.
+    /// The name that identifies the process.
     pub name: String,
     /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
     pub stage: u8,
@@ -65,7 +65,7 @@ impl Service {
         self.args.extend(args);
     }
 
-    /// Plans the start of the process for `now_ms`.
+    /// Schedules the process to start at `now_ms`.
     pub fn make_due(&mut self, now_ms: u64) {
         self.due_ms = Some(now_ms);
     }
@@ -123,7 +123,7 @@ impl Service {
         Some(Death { status, since_ms: running.since_ms })
     }
 
-    /// Plans a restart after the process has ended. Returns how long the wait is.
+    /// Schedules a restart after the process has ended. Returns the delay until the restart.
     pub fn plan_restart(&mut self, death: &Death, now_ms: u64) -> Duration {
         if now_ms.saturating_sub(death.since_ms) >= WELL_MS {
             self.failures = 0;
@@ -134,7 +134,7 @@ impl Service {
         wait
     }
 
-    /// Sends a signal to the process, and cancels a planned start.
+    /// Sends a signal to the process, and cancels its restart if one is scheduled.
     pub fn end(&mut self, signal: Signal) {
         self.due_ms = None;
         if let Some(running) = &self.running

@@ -8,9 +8,9 @@
 //! Stopping: the consumer, then the producers, then the brokers ──► end
 //! ```
 //!
-//! A broker answers once its cluster is ready. If a broker dies earlier, `up` restarts it, provided that
-//! a majority of the brokers has never died. Otherwise `up` stops with a failure, because the brokers
-//! would probably die again, and waiting would not help.
+//! A broker answers once its cluster is ready. If a broker dies before that, `up` restarts it, as long as the brokers
+//! that have never died are still a majority. If they are not, `up` stops with a failure, because restarted brokers
+//! would probably die again.
 //!
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
@@ -79,7 +79,7 @@ pub struct Supervisor {
     signals: SignalFd,
     console: Console,
     phase: Phase,
-    /// The time after which a second signal kills all processes at once.
+    /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     impatience_from_ms: u64,
     exit: u8,
 }
@@ -201,7 +201,7 @@ impl Supervisor {
         }
     }
 
-    /// Records that broker `n` has died. Returns whether a majority of the brokers has never died.
+    /// Records that broker `n` has died. Returns whether the brokers that have not died yet still form a majority.
     fn can_start_without(&mut self, n: usize) -> bool {
         self.fallen.insert(n);
         self.layout.brokers.len() - self.fallen.len() >= self.majority()

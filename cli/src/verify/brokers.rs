@@ -1,15 +1,14 @@
 //! Compares the records that running brokers serve, offset by offset.
 //!
-//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read
-//! at the same pace, so that memory stays small. In each partition, the comparison begins at the highest
-//! first offset of all brokers and ends at the lowest end offset. Records that one broker has not
-//! received yet, or has already deleted, are therefore not reported as differences. Records at the same
-//! offset must be equal in topic, key and payload. It is also reported as an error if only some of the
-//! brokers have a record at an offset.
+//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read at the same
+//! pace, so that memory stays small. In each partition, only the range of offsets that all brokers have is compared.
+//! Records that one broker has not received yet, or has already deleted, are therefore not reported as differences.
+//! Records at the same offset must be equal in topic, key and payload. Within the compared range, a record that only
+//! some of the brokers have is an error too.
 //!
-//! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers,
-//! such as votes and blank entries; the check of folders covers them. The second kind is topics that
-//! begin with `$`, because the pattern for all topics does not match them.
+//! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
+//! and blank entries; the module `folders` compares those in the data directories. The second kind is topics that begin
+//! with `$`, because the pattern for all topics does not match them.
 
 use std::collections::VecDeque;
 
@@ -28,7 +27,7 @@ use super::findings::Findings;
 pub struct Compared {
     /// The number of partitions.
     pub partitions: u64,
-    /// The number of offsets with a record.
+    /// The number of records. All copies of a record count as one.
     pub records: u64,
     /// The bytes of keys and payloads, counted for one copy.
     pub bytes: u64,
@@ -102,7 +101,7 @@ async fn compare_partition(
     Ok(())
 }
 
-/// Compares the records that all brokers have at one offset.
+/// Compares the brokers' copies of the record at the offset `at`.
 fn compare_at(
     at: Offset,
     readers: &[Reader<'_>],

@@ -28,7 +28,7 @@ impl Findings {
         self.told.len() as u64 + self.more
     }
 
-    /// Returns each finding as a line of text.
+    /// Returns the findings as lines of text. If some findings were left out, a last line says how many.
     pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
         let more = (self.more > 0).then(|| format!("and {} more", self.more));
         self.told.iter().cloned().chain(more)

@@ -1,13 +1,12 @@
 //! Checks data directories: every batch of every log, and the replicas against each other.
 //!
-//! Each folder `….log` of a directory is read completely ([`aklight_log::verify`]). This checks
-//! checksums, order, terms, gaps and the small files beside the segments. Then the folders with the same
-//! name, one from each directory, are compared entry by entry. Two replicas must hold the same entry at
-//! an index if both know it to be committed. They must also hold the same entry if both entries have the
-//! same term, because a term has only one leader. Other differences are not errors. A broker may still
-//! remove an entry when it connects to the other brokers, unless it knows that the entry is committed.
-//! Entries that are missing at the end of a log may not have been received yet. The loss of acknowledged
-//! entries is still detected, but earlier, when each log is read by itself.
+//! Each folder `….log` of a directory is read completely ([`aklight_log::verify`]). This checks checksums, order,
+//! terms, gaps and the small files beside the segments. Then the folders with the same name, one from each directory,
+//! are compared entry by entry. Two replicas must hold the same entry at an index if both know it to be committed. They
+//! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
+//! differences are not errors. An entry that is not known to be committed may still be replaced when its broker
+//! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If the
+//! missing entries were acknowledged, the first step has already reported their loss, when it read that log.
 //!
 //! Nothing is written or locked, so the brokers may run during the check.
 
@@ -43,10 +42,10 @@ struct Replica {
     verified: Verified,
 }
 
-/// Checks these directories.
+/// Checks the logs in `dirs`, and adds each problem to `findings`.
 ///
 /// # Errors
-/// Returns an error if a directory holds no log or cannot be listed. The result is then unknown.
+/// Returns an error if a directory holds no log or cannot be listed. It is then unknown whether the logs are intact.
 pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<Checked> {
     let disk = RealDisk;
     let mut checked = Checked::default();
@@ -92,7 +91,8 @@ fn logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
     Ok(found)
 }
 
-/// Compares replicas entry by entry. Returns the number of indexes at which entries were compared.
+/// Compares replicas entry by entry. Returns how many entries were compared. An entry counts if at least two replicas
+/// hold it.
 fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> anyhow::Result<u64> {
     let mut walks = Vec::new();
     for Replica { folder, verified } in replicas {

@@ -68,7 +68,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     Ok(if findings.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The amount of data that was checked, as JSON and as text.
+/// A summary of how much data was checked, once as JSON and once as text.
 type Told = (Value, String);
 
 fn of_brokers(brokers: &[String], findings: &mut Findings) -> anyhow::Result<Told> {

@@ -13,11 +13,12 @@ use super::source::Source;
 /// The source files, indexed by module path, such as `broker::doors::line`.
 struct Modules<'a> {
     files: BTreeMap<String, &'a Source>,
-    /// Maps a module and a name that the module re-exports to the original path of that name.
+    /// The re-exports (`pub use`). The key is the module and the re-exported name. The value is the name's original
+    /// path.
     passed_on: BTreeMap<(String, String), String>,
 }
 
-/// Returns every import that is part of a circle, as `importing module -> imported module`.
+/// Returns every import that is part of an import cycle, as `importing module -> imported module`.
 pub fn circles(sources: &[Source]) -> Vec<String> {
     let mut modules = Modules { files: BTreeMap::new(), passed_on: BTreeMap::new() };
     for source in sources {
@@ -81,9 +82,9 @@ impl Modules<'_> {
                 continue;
             }
             let passed_on = self.passed_on.get(&(here.clone(), name.to_owned()));
-            // At most 8 re-exports are followed, which is enough because modules are not nested deeper. Without a
-            // limit, this function would recurse forever on a file that contains `mod x { … }` and
-            // `pub use self::x::x`.
+            // `passed_on` is the target of a re-export (`pub use`). At most 8 re-exports are followed, which is enough
+            // because no module is nested more than 8 levels deep. Without a limit, this function would recurse forever
+            // on a file that contains `mod x { … }` and `pub use self::x::x`.
             return match passed_on.filter(|_| depth < 8) {
                 Some(path) => self.home(&here, path, depth + 1).or(Some(here)),
                 None => Some(here),

@@ -68,7 +68,7 @@ impl Client {
             let asked =
                 client.question(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await;
             match asked {
-                // The refusal is ignored, because it only means that the broker is too old to know the command.
+                // This error is ignored, because it only means that the broker is too old to know the HEADERS command.
                 Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => {}
                 asked => asked.map_err(|error| error.to_string())?,
             }
@@ -323,9 +323,8 @@ impl Client {
         outcome
     }
 
-    /// Sends a command whose reply consists of several lines and ends with END. The function `line` is
-    /// called for each line before END. It returns false if the line is not valid in a reply to this
-    /// command.
+    /// Sends a command whose reply consists of several lines and ends with END. The callback `line` is called for each
+    /// line before END, and must return false if that line is not valid in a reply to this command.
     async fn listing(
         &mut self,
         command: &Command<'_>,

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The limits of the waits between attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The upper limit of the first wait.
+    /// The upper limit of the wait before the first retry.
     pub first: Duration,
     /// The upper limit of every wait.
     pub max: Duration,

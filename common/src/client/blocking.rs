@@ -19,9 +19,10 @@
 //! address has failed for half a minute (see `names`). A caller that must never block gives addresses
 //! instead of names.
 //!
-//! The caller must ensure that one producer id never uses a sequence for two different records, even after a restart.
-//! So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequences, and sends them
-//! again with [`ProducerLink::send_with`]. The program `aklight producer` does this with its spool, a folder of files.
+//! The caller must ensure that one producer id never uses a sequence number for two different records, even after a
+//! restart. So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequence numbers,
+//! and sends these records again with [`ProducerLink::send_with`]. The program `aklight producer` does this with its
+//! spool, a folder of files.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -70,7 +71,7 @@ pub enum LinkEvent {
     },
     /// A record is stored, durably.
     Stored {
-        /// The sequence of the record.
+        /// The sequence number of the record.
         sequence: u64,
         /// The offset of the record in its partition.
         offset: Offset,
@@ -79,7 +80,7 @@ pub enum LinkEvent {
     },
     /// A record is refused for good; it will not be sent again.
     Refused {
-        /// The sequence of the record.
+        /// The sequence number of the record.
         sequence: u64,
         /// The reason.
         error: WireError,
@@ -151,9 +152,9 @@ impl ProducerLink {
         self.pipeline.send(topic, key, payload)
     }
 
-    /// Adds a record that already has a sequence number, such as one that the caller had saved in a file before a
-    /// restart. If a record with this sequence is still unanswered, the call does nothing, because it must be the same
-    /// record. Records are sent in the order of their sequences, so add the lowest first.
+    /// Adds a record that already has a sequence number, for example a record that the caller saved in a file before a
+    /// restart. If an unanswered record has the same sequence, it is taken to be the same record, and the call does
+    /// nothing. Records are sent in the order of their sequences, so add the lowest first.
     ///
     /// # Errors
     /// Returns an error if too many records are unanswered. Call `drive` and then try again.
@@ -204,7 +205,7 @@ impl ProducerLink {
         }
     }
 
-    /// Whether to poll for writing too.
+    /// Whether the caller must poll the socket for writing as well as for reading.
     #[must_use]
     pub fn wants_write(&self) -> bool {
         match self.state {
@@ -214,8 +215,8 @@ impl ProducerLink {
         }
     }
 
-    /// Returns the time at which `drive` must be called even if nothing arrives, in monotonic milliseconds of the
-    /// link's clock.
+    /// Returns the time at which `drive` must be called even if nothing arrives, in milliseconds of the monotonic
+    /// clock.
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         match self.state {
@@ -242,7 +243,7 @@ impl ProducerLink {
         let _ = poll(&mut fds, timeout);
     }
 
-    /// Does everything that is possible without waiting, and returns the events in order.
+    /// Connects, sends and receives as far as possible without blocking. Returns the resulting events in order.
     pub fn drive(&mut self) -> Vec<LinkEvent> {
         let now_ms = self.clock.monotonic_ms();
         let mut events = Vec::new();

@@ -18,10 +18,9 @@ pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 /// but does not reply. Such a broker is stopped, or is waiting for its peers.
 pub const GREETING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
-/// How long the client waits for a reply. A broker that cannot serve a request replies `unavailable`
-/// within six seconds, so the timeout must be longer than that. If a connection is silent for the same
-/// time, the client checks whether the broker is alive. The client therefore soon leaves a broker that
-/// is stopped or cut off.
+/// How long the client waits for a reply. A broker that cannot serve a request replies `unavailable` within six
+/// seconds, so the timeout must be longer than that. If a connection is silent for this long, the client checks whether
+/// the broker is alive. The client therefore soon leaves a broker that is stopped or cut off.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The configuration with which every type of client in this module is created.
@@ -63,9 +62,9 @@ impl ClientConfig {
         }
     }
 
-    /// Returns the maximum length of a reply in bytes. The longest reply contains a record in which every
-    /// byte is escaped, plus the record's topic and some numeric fields. An escaped byte takes at most three
-    /// bytes, which is the case in a record's header.
+    /// Returns the maximum length of a reply in bytes. The longest reply contains a record in which every byte is
+    /// escaped, plus the record's topic and some numeric fields. Escaping turns one byte into at most three (`%XX` in a
+    /// record's header).
     pub(crate) fn reply_bytes_max(&self) -> usize {
         const HEAD_BYTES_MAX: usize = 512;
         self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)
@@ -86,7 +85,7 @@ pub enum BrokersError {
 /// Parses a list such as `a:7000,b:7001`. An entry without a port gets [`PORT_DEFAULT`].
 ///
 /// # Errors
-/// The entry that is wrong, and how to write it.
+/// When an entry is invalid. The error names the entry and shows the correct form.
 pub fn parse_brokers(list: &str) -> Result<Vec<String>, BrokersError> {
     list.split(',').map(|place| parse_broker(place.trim())).collect()
 }

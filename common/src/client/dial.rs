@@ -22,7 +22,7 @@ pub(crate) async fn dial(config: &ClientConfig, broker: &str) -> Result<TcpStrea
     Ok(stream)
 }
 
-/// Returns the text of a system error without its number.
+/// Returns the text of a system error in lower case, without the suffix `(os error N)`.
 pub(super) fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
     let cut = text.find(" (os error").unwrap_or(text.len());

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use super::backoff::Backoff;
 use super::telling::{Telling, Word};
 
-/// The list of brokers with the position of the current one, and the failures so far.
+/// Chooses the broker that a client connects to next, and counts failed attempts.
 #[derive(Debug)]
 pub(crate) struct Dialer {
     brokers: Vec<String>,
@@ -46,7 +46,8 @@ impl Dialer {
         }
     }
 
-    /// Notes that the broker serves requests of this client. This does not reset the count of failures.
+    /// Notes that the broker serves requests of this client. The count of failed connections stays unchanged. Call
+    /// `proved` to reset it as well.
     pub(crate) fn serves(&mut self) {
         if let Some(broker) = self.brokers.get(self.next) {
             tell(self.telling.serves(broker));

@@ -37,9 +37,9 @@ pub enum ClientError {
     /// The program at this address does not speak the protocol.
     #[error("{broker} does not answer as an AKLight broker ({what}): is the port right?")]
     NotABroker {
-        /// The address.
+        /// The address that the client connected to.
         broker: String,
-        /// The reply that the program sent.
+        /// The unexpected reply that came from this address.
         what: String,
     },
 }

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 /// soon.
 const TRUSTED_MS: u64 = 30_000;
 
-/// The known addresses of brokers, by the brokers' names.
+/// Maps the names of brokers to their known addresses.
 #[derive(Debug, Default)]
 pub(crate) struct Names(HashMap<String, Known>);
 
@@ -89,8 +89,8 @@ mod tests {
         names.failed("b:1", 1_000_000);
         names.failed("b:1", 1_020_000);
         assert_eq!(names.addresses("b:1", 1_029_999, nobody_asks), Ok(at(1)));
-        // The resolver reports that the name does not exist. The known address is then used for
-        // another `TRUSTED_MS`.
+        // The resolver reports that the name does not exist. The old address then stays in use for another 30 seconds
+        // (`TRUSTED_MS`).
         assert_eq!(names.addresses("b:1", 1_030_000, |_| Err("gone".to_owned())), Ok(at(1)));
         assert_eq!(names.addresses("b:1", 1_059_999, nobody_asks), Ok(at(1)));
         assert_eq!(names.addresses("b:1", 1_060_000, |_| Ok(at(2))), Ok(at(2)));

@@ -2,7 +2,7 @@
 //! send again.
 //!
 //! The input is bytes and the current time, the output is bytes and events. [`super::blocking`] and [`super::Producer`]
-//! add the sockets. Every record is sent as PRODUCE_ONCE under its own sequence until a broker has answered it:
+//! add the sockets. Every record is sent as PRODUCE_ONCE under its own sequence number until a broker has answered it:
 //!
 //! ```text
 //!  send ──► unsent ──fill──► in_flight ─┬─ACK──────────────► Stored
@@ -14,17 +14,17 @@
 //! After a temporary error, no record is sent for a while. A record that no broker would accept is refused by `send`
 //! itself.
 //!
-//! Invariants: each key of `records` is in either `unsent` or `in_flight`, and these two hold nothing
-//! else. The highest and the lowest sequence in `records` differ by less than [`SEQUENCE_WINDOW`].
-//! Answers arrive in the order of `in_flight`. A sequence is removed only together with an event, so
-//! every record is answered once.
+//! Invariants: `records` holds the unanswered records by sequence number. Each of these numbers is in either `unsent`
+//! or `in_flight`, and these two hold nothing else. The highest and the lowest number differ by less than
+//! [`SEQUENCE_WINDOW`]. Answers arrive in the order of `in_flight`. Removing a record always creates an event, so every
+//! record is answered once.
 //!
 //! If the answer for a record is `unavailable` again and again for [`STUCK_MS_MAX`], the connection is closed, because
 //! the broker may be cut off from a leader that the next broker can reach.
 //!
-//! Records are sent in the order of their sequences, even after a reconnection. Only a temporary error
-//! (`busy`, `unavailable`) can change the order in which they are stored: a record that was sent after
-//! the refused one may be stored before it.
+//! Records are sent in the order of their sequence numbers, even after a reconnection. Only a temporary error (`busy`,
+//! `unavailable`) can change the order in which they are stored: a record that was sent after the refused one may be
+//! stored before it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -47,10 +47,10 @@ pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// How long a broker may keep answering a record with `unavailable` before the client tries another
-/// broker. The time is measured from the first such reply. It outlasts an election (a second or two),
-/// during which no other broker could help either. Some brokers wait five seconds for a leader before
-/// each such reply. That exceeds this limit, so the client leaves such a broker after its second reply.
+/// How long a broker may keep answering a record with `unavailable` before the client tries another broker. The time is
+/// measured from the first `unavailable`. The limit is longer than an election (a second or two), during which no other
+/// broker could help either. A broker may wait five seconds for a leader before each `unavailable`. The client then
+/// switches brokers after the second one.
 const STUCK_MS_MAX: u64 = 3_000;
 
 /// The error when no record can be added, because the unanswered records have reached their maximum number or total
@@ -71,7 +71,7 @@ pub(crate) enum Settled {
 #[derive(Debug)]
 struct Unanswered {
     line: Bytes,
-    /// The position of the topic in the line.
+    /// The byte range of the topic's name within `line`.
     topic: Range<usize>,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct Pipeline {
     /// The sequence number of a record that the broker refused because it knew no leader, and the time of the first
     /// such refusal.
     stuck: Option<(u64, u64)>,
-    /// Whether the broker has answered a record on this connection.
+    /// Whether the broker has answered a record on this connection, which proves that it can serve requests.
     proved: bool,
 }
 
@@ -323,13 +323,14 @@ impl Pipeline {
         self.in_flight.push_front(sequence);
     }
 
-    /// Returns an error if this broker has been `unavailable` for too long. The error ends the connection, because
-    /// another broker may be able to store the record.
+    /// Returns an error if the broker has kept refusing a record with `unavailable` for too long. The error ends the
+    /// connection, so that the client tries another broker.
     fn check_stuck(&mut self, sequence: u64, error: &WireError, now_ms: u64) -> Result<(), String> {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
-        // It is enough to track how long one record is refused, because the other records get `unavailable` too.
+        // `self.stuck` holds the sequence number of the first refused record, and the time of that refusal. Timing one
+        // record is enough, because the broker answers the other records with `unavailable` too.
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;
@@ -339,8 +340,8 @@ impl Pipeline {
     }
 
     fn pause(&mut self, now_ms: u64) {
-        // A running pause is not extended. When many records are in flight, the broker refuses many in a row,
-        // and these refusals should cause only one pause.
+        // If sending is already paused, the pause is not extended. When many records are in flight, the broker refuses
+        // many in a row, and these refusals should cause only one pause.
         if self.paused_until_ms.is_none() {
             let wait_ms = self.config.backoff.wait_ms(self.passing_errors, rand::random());
             self.passing_errors = self.passing_errors.saturating_add(1);
@@ -410,13 +411,14 @@ impl Pipeline {
         u64::try_from(limit.as_millis()).unwrap_or(u64::MAX / 2)
     }
 
-    /// Returns the results of records since the last call.
+    /// Returns the result of each record that was answered since the last call.
     pub(crate) fn take_answers(&mut self) -> Vec<Settled> {
         std::mem::take(&mut self.answers)
     }
 }
 
-/// Checks a record before it is sent to a broker. An invalid topic could also break the framing of the protocol.
+/// Checks a record before it is sent to a broker. The client checks the topic itself, because an invalid one could
+/// break the framing of the protocol.
 fn check(sequence: u64, topic: &str) -> Result<(), WireError> {
     if sequence == 0 {
         return Err(ErrorCode::BadSequence.with("sequences are counted from 1"));

@@ -74,7 +74,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// The record's sequence.
+    /// The record's sequence number.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
@@ -95,8 +95,8 @@ impl Receipt {
 }
 
 impl Producer {
-    /// Starts the background task. Call it within a tokio runtime. `next_sequence` is 1 for an id that has never
-    /// produced. For any other id it must be higher than every sequence used before.
+    /// Starts the background task. Call it within a tokio runtime. `next_sequence` is 1 for a new producer id.
+    /// Otherwise it must be higher than every sequence number used with that id.
     #[must_use]
     pub fn open(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
         let state = Pending {
@@ -126,8 +126,8 @@ impl Producer {
             if let Some(receipt) = self.try_enqueue(topic, key, payload) {
                 return receipt;
             }
-            // Only the caller that holds the lock `gate` waits for the notification `room`. So this call cannot consume
-            // a notification that another caller needs.
+            // `room` signals that another record may fit. Only the holder of the lock `gate` waits for it, so this call
+            // cannot consume a signal that another caller needs.
             self.shared.room.notified().await;
         }
     }
@@ -137,15 +137,15 @@ impl Producer {
         let sequence = state.pipeline.send(topic, key, payload).ok()?;
         let (sender, answer) = oneshot::channel();
         state.waiting.insert(sequence, sender);
-        // The pipeline may have refused the record without sending it. That answer is passed to the receipt at
-        // once.
+        // `pipeline.send` may have refused the record at once, without sending it to a broker. `hand_out` then passes
+        // that refusal to the caller's `Receipt`.
         state.hand_out();
         drop(state);
         self.shared.work.notify_one();
         Some(Receipt { sequence, answer })
     }
 
-    /// The sequence that the next record will have.
+    /// The sequence number that the next record will have.
     #[must_use]
     pub fn next_sequence(&self) -> u64 {
         self.shared.state.lock().pipeline.next_sequence()
@@ -177,7 +177,7 @@ impl Pending {
                 Settled::Refused { sequence, error } => (sequence, Err(error)),
             };
             if let Some(waiting) = self.waiting.remove(&sequence) {
-                // An error means that the caller has dropped the receipt and does not need the answer.
+                // `send` fails if the caller has dropped the receiving end, and so no longer needs the answer.
                 let _ = waiting.send(answered);
             }
         }

@@ -1,12 +1,11 @@
 //! Finds the offset of the first record since a given time, for clients of the line protocol.
 //!
-//! Records contain the time at which they were measured. Offsets are in the order of arrival, which is
-//! normally also the order of measurement. So a binary search finds the first record that was measured
-//! at or after a given time. A record that arrives out of this order is called late. Each step is a
-//! FETCH of a few records, and a million records take about twenty steps. A step decides by the majority
-//! of the records that it fetched, not by a single one. So one record that is late, or was measured with
-//! a wrong clock, does not mislead the search. Some records after the returned offset may be older than
-//! the given time.
+//! Records contain the time at which they were measured. Offsets are in the order of arrival, which is normally also
+//! the order of measurement. So a binary search finds the first record that was measured at or after a given time. A
+//! record that arrives after one that was measured later is called late. Each step of the search is a FETCH of a few
+//! records, and a million records take about twenty steps. A step decides by the majority of the records that it
+//! fetched, not by a single one. So one record that is late, or was measured with a wrong clock, does not mislead the
+//! search. Some records after the returned offset may be older than the given time.
 //!
 //! Invariant, if no record is late: every matching record before `low` is older than the given time. Of the matching
 //! records from `high` on, at most the first few are older. Each step makes the range between `low` and `high` smaller.
@@ -14,7 +13,7 @@
 use super::{Client, ClientError, FetchRequest, Message, PartitionInfo};
 use crate::{Offset, Pattern};
 
-/// The number of records that each step fetches.
+/// The number of records that each step of the binary search fetches.
 const LOOK_RECORDS: u64 = 31;
 
 impl Client {
@@ -39,7 +38,8 @@ impl Client {
             let first = found.first().filter(|_| 2 * older > found.len());
             halving.note(offset, first.map(|first| first.offset));
         }
-        // The first few records from `low` on may still be older than `from_ms`. They are skipped.
+        // The binary search ended at `halving.low`. The first few records there may still be older than `from_ms`, so
+        // they are skipped.
         let found = self.look(pattern, partition, halving.low).await?;
         let first = found.iter().find(|found| !is_older(found));
         Ok(first.map_or(halving.low, |first| first.offset))
@@ -69,15 +69,15 @@ impl Halving {
         Self { low, high }
     }
 
-    /// Returns the offset at which the next step fetches records, or `None` when the search is over.
+    /// Returns the offset to fetch from in the next step of the binary search, or `None` when the search is over.
     fn next(&self) -> Option<Offset> {
         let left = self.high.0.checked_sub(self.low.0).filter(|left| *left > 0)?;
         Some(Offset(self.low.0 + left / 2))
     }
 
-    /// Narrows the range after a search step. `looked` is the offset at which the step began to fetch records. If
-    /// most of the fetched records are older than the time searched for, `older` is the offset of the first fetched
-    /// record. Otherwise it is `None`.
+    /// Narrows the range after a search step. `looked` is the offset at which the step began to fetch records. If most
+    /// of the fetched records are older than the target time, `older` is the offset of the first fetched record.
+    /// Otherwise it is `None`.
     fn note(&mut self, looked: Offset, older: Option<Offset>) {
         match older {
             Some(older) => self.low = older.next(),
@@ -117,7 +117,7 @@ mod tests {
                 looks += 1;
             }
             let matching = || (start..).zip(&log).filter_map(|(at, time)| Some((at, (*time)?)));
-            // All matching records before `low` are older than `from`, and none from `low` on is.
+            // A matching record is older than `from` if and only if its offset is below `halving.low`.
             prop_assert!(matching().all(|(at, time)| (at < halving.low.0) == (time < from)));
             prop_assert!(first <= halving.low && halving.low <= end);
             prop_assert!(looks <= 9, "{looks} looks for {} records", log.len());

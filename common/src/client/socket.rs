@@ -12,7 +12,7 @@ use socket2::{SockRef, TcpKeepalive};
 /// client usually notices a dead machine before the user does.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
-/// The time between two probes.
+/// The time between two TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of unanswered keepalive probes after which the connection is closed. It allows for the

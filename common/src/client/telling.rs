@@ -11,7 +11,7 @@
 //! returned between the end of one period of service and the start of the next, however many attempts
 //! there are.
 
-/// A line that the client logs.
+/// A log message about the client's connection to the brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Word {
     /// An event that needs no attention, logged as information.
@@ -24,13 +24,13 @@ pub(crate) enum Word {
 #[derive(Debug)]
 pub(crate) struct Telling {
     brokers: usize,
-    /// The broker that the client last reported as connected.
+    /// The broker to which the client is connected, according to the last line that it logged.
     at: Option<String>,
     /// The brokers that have failed since a request was last served, each with the reason for its latest
     /// failure. There is at most one entry per broker.
     failed: Vec<(String, String)>,
     failures: usize,
-    /// Whether a new connection has been logged since a broker last served requests.
+    /// Whether the client has logged a new connection. This flag is cleared when a broker serves a request.
     change_told: bool,
     /// Whether the current outage, in which no broker serves requests, has been logged.
     outage_told: bool,
@@ -51,8 +51,9 @@ impl Telling {
 
     /// Notes that a broker accepted this client. Returns the line to log, if any.
     pub(crate) fn connected(&mut self, broker: &str) -> Option<Word> {
-        // The previous broker may accept the connection and still be unable to serve requests. So a reconnection to
-        // that broker is logged only after it has served a request.
+        // A broker may accept a connection and still be unable to serve requests. So the connection is not logged yet
+        // if the client has just logged an outage (`outage_told`) or another connection (`change_told`), or if it has
+        // reconnected to the same broker (`at`). In these cases, logging waits until the broker has served a request.
         if self.outage_told || self.change_told || self.at.as_deref() == Some(broker) {
             return None;
         }
@@ -86,8 +87,9 @@ impl Telling {
             None => self.failed.push((broker.to_owned(), reason.to_owned())),
         }
         self.failures += 1;
-        // An outage is logged only after every broker has been tried once. The loss of the previous connection
-        // is not such an attempt, so it adds one to the required number of failures.
+        // An outage is logged only after every broker has been tried once. If the client was connected before
+        // (`self.at` is set), the loss of that connection was counted as a failure too, so one more failure is
+        // required.
         let enough = self.brokers + usize::from(self.at.is_some());
         if self.outage_told || self.failures < enough {
             return None;

@@ -19,7 +19,7 @@ pub struct Message {
     pub key: Bytes,
     /// The payload.
     pub payload: Bytes,
-    /// The headers, and whether the key or the payload is null, if the client asked for headers.
+    /// The record's headers, and whether its key or payload is null. Set only if the client asked for headers.
     pub extras: ExtrasBuf,
 }
 
@@ -86,7 +86,7 @@ pub struct TopicCount {
 /// A broker as the cluster sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerInfo {
-    /// The number of the broker.
+    /// The broker's id.
     pub id: BrokerId,
     /// The address at which clients reach the broker.
     pub address: String,
@@ -97,7 +97,7 @@ pub struct BrokerInfo {
 /// A partition as the cluster sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionInfo {
-    /// The number of the partition.
+    /// The partition's id.
     pub id: PartitionId,
     /// The broker that leads the partition, if there is one.
     pub leader: Option<BrokerId>,

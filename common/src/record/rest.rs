@@ -25,7 +25,7 @@ impl<'a> Rest<'a> {
         self.take(len)
     }
 
-    /// Reads a number. Nearly all numbers take one byte or two.
+    /// Reads a variable-length integer. Nearly all numbers take one byte or two.
     #[inline(always)]
     pub(super) fn varint(&mut self) -> Option<u64> {
         let first = self.byte()?;

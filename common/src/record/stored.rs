@@ -59,8 +59,8 @@ impl<'a, T: Copy> StoredRecords<'a, T> {
         self.len - self.rest.0.len()
     }
 
-    /// Whether the next record begins a new part of the body. Returns false for the first record of the
-    /// body.
+    /// Whether the next record begins a new part, a section of the body that can be decoded alone. Returns false for
+    /// the first record of the body.
     #[inline]
     #[must_use]
     pub fn begins_part(&self) -> bool {

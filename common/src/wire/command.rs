@@ -80,11 +80,11 @@ pub enum Command<'a> {
     },
     /// Appends a record that has headers, a null key or a null payload.
     ProduceWith {
-        /// The headers, flags that say whether the key or the payload is null, and the sequence number.
+        /// The record's headers, its optional sequence number, and whether its key or its payload is null.
         with: Box<With>,
         /// The topic of the record.
         topic: &'a str,
-        /// The key, which decides the partition; empty if it is null.
+        /// The key, which decides the partition; empty if the key is null.
         key: Cow<'a, [u8]>,
         /// The payload; empty if it is null.
         payload: Cow<'a, [u8]>,
@@ -117,9 +117,9 @@ pub enum Command<'a> {
     },
     /// Acknowledges that this consumer has processed a partition up to and including an offset.
     Ack {
-        /// The topic of the record with that offset.
+        /// The topic of the record at `offset`.
         topic: &'a str,
-        /// The offset.
+        /// The offset of the last processed record.
         offset: Offset,
         /// The partition.
         partition: PartitionId,
@@ -372,7 +372,7 @@ fn exactly<'a, const N: usize>(
 
 const PRODUCE_SHAPE: &str = "PRODUCE|topic|key|payload";
 
-/// Splits a line into N fields, of which the last may hold pipes.
+/// Splits a line into N fields, of which the last may contain the separator `|`.
 #[inline]
 fn last_takes_rest<'a, const N: usize>(
     rest: Option<&'a [u8]>,

@@ -34,7 +34,7 @@ pub fn escape_into(raw: &[u8], out: &mut Vec<u8>) {
 
 /// Whether a byte must be escaped.
 const fn is_special(byte: u8) -> bool {
-    // The bit in which a backslash and a pipe differ.
+    // A backslash and a pipe differ in only this bit. With the bit set, one comparison finds both.
     const DIFFERENCE: u8 = b'\\' ^ b'|';
     (byte | DIFFERENCE == b'|') | (byte == b'\n') | (byte == b'\r')
 }

@@ -4,9 +4,9 @@
 //! its newline arrives. Its bytes are dropped as they arrive. Invariant: a `LineCutter` never keeps more than
 //! `line_bytes_max` + 2 bytes of an unfinished line, not counting the bytes that the caller appended last.
 //!
-//! The caller can take one line at a time, or all complete lines at once. A single line has its own
-//! counted reference to the buffer, but lines that are taken together share one reference. This matters
-//! for a broker, which receives hundreds of lines with one read: counting a reference for each line
+//! The caller can take one line at a time, or all complete lines at once. The buffer is reference-counted. A line that
+//! is taken alone holds its own reference to the buffer, but lines that are taken together share one reference. This
+//! matters for a broker, which receives hundreds of lines with one read: updating the reference count for each line
 //! would cost as much as decoding the line.
 
 use bytes::{Bytes, BytesMut};
@@ -100,7 +100,8 @@ impl LineCutter {
     pub fn lines(&mut self) -> Lines {
         let end = memrchr(b'\n', &self.pending[self.searched..]).map(|at| self.searched + at + 1);
         let lines = self.take(end).unwrap_or_default();
-        // The bytes after the last newline are an unfinished line. They are dropped if the line is already too long.
+        // The bytes after the last newline are an unfinished line. `take(None)` drops them if that line is already too
+        // long.
         self.take(None);
         lines
     }

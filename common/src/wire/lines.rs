@@ -52,8 +52,8 @@ impl MessageLines {
         out.extend_from_slice(topic);
         out.extend_from_slice(place);
         if self.shows_headers && !extras.is_none() {
-            // The text `|offset|partition|` ends with the pipe before the key. That pipe is removed, because
-            // `put_content` writes it too.
+            // `place` is the text `|offset|partition|`, which ends with the pipe before the key. That pipe is removed,
+            // because `put_content` writes it too.
             out.pop();
             put_content(out, key, payload, extras);
             return out.push(b'\n');
@@ -123,7 +123,7 @@ impl PositionText {
         &self.text[self.start..self.end]
     }
 
-    /// Adds `step`, which is less than ten, to the offset in the text.
+    /// Adds `step`, which is less than ten, to the record offset, by changing its decimal digits in place.
     fn count_up(&mut self, step: u8) {
         let mut at = OFFSET_END - 1;
         self.text[at] += step;

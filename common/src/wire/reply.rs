@@ -45,7 +45,7 @@ pub enum Reply<'a> {
     },
     /// The end of a listing.
     End {
-        /// The number of lines before this one.
+        /// The number of lines in the listing, not counting this END line.
         count: u64,
         /// For FETCH: the offset at which the next FETCH continues, for each partition that was read.
         next: Option<Vec<(PartitionId, Offset)>>,
@@ -77,7 +77,7 @@ pub enum Reply<'a> {
         /// The next offset to be written.
         end: Offset,
     },
-    /// Every command before the PING is done.
+    /// The reply to a PING. It confirms that all earlier commands of the connection are done.
     Pong(&'a [u8]),
     /// The broker's time, in Unix milliseconds.
     Time(u64),

@@ -23,11 +23,11 @@ pub const PARTITIONS: u32 = 2;
 /// How one connection misbehaves.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
-    /// Close the connection after it has stored the given number of records.
+    /// Close the connection after the fake broker has stored this many records from it.
     pub drop_after: Option<usize>,
-    /// With `drop_after`: do not answer the last record, although it is stored.
+    /// Store the last record before `drop_after` closes the connection, but do not answer it.
     pub swallow_last_answer: bool,
-    /// With `drop_after`: send only half of the last answer.
+    /// Send only half of the last answer before `drop_after` closes the connection.
     pub halve_last_answer: bool,
     /// Pairs of a sequence number and an error. The record with that number is refused once, with
     /// that error.
@@ -68,7 +68,7 @@ pub struct Inner {
     pub connections: usize,
     /// Close each new connection at once.
     pub closed: bool,
-    /// Treat every connection as `leaderless` from now on.
+    /// From now on, act on every connection as if there were no leader (see `Plan::leaderless`).
     pub cut_off: bool,
     sessions: Vec<Session>,
 }

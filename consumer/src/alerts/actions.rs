@@ -76,10 +76,10 @@ pub enum Action {
     },
     /// Stops messages about alerts until a given time.
     Mute(Mute),
-    /// Removes the mute with this rule and this pattern. If the pattern is a single topic, also removes every other
-    /// mute that applies to this rule and this topic.
+    /// Removes the mute that has exactly this `rule` and `pattern`. If `pattern` names a single topic, also removes
+    /// every broader mute that covers the alert of `rule` for that topic.
     Unmute {
-        /// The rule of the mute.
+        /// The rule name that the mute was created with.
         rule: String,
         /// The pattern of the mute.
         pattern: Pattern,
@@ -109,7 +109,7 @@ pub enum ActionError {
     /// A `match` field that is not a valid pattern.
     #[error("its 'match' is not a valid pattern: {0}")]
     Pattern(String),
-    /// A mute without an end.
+    /// A mute that has no end time (`until`).
     #[error("a mute needs 'until', Unix time in milliseconds")]
     Until,
     /// A rule without a condition.

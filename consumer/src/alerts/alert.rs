@@ -20,7 +20,7 @@ use crate::sample::VALUE;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sense {
-    /// The measured value, which passed a limit.
+    /// The measured value, which crossed a limit.
     #[default]
     Value,
     /// A value that the rule tests for equality, as in `health == unhealthy`. Messages show only the text
@@ -43,14 +43,15 @@ pub struct Alert {
     pub topic: String,
     /// The severity.
     pub severity: Severity,
-    /// The number that caused the change.
+    /// The value that caused the alert to change its state.
     pub value: f64,
     /// The unit of `value`; may be empty.
     pub unit: String,
     /// The name of what was measured (`used disk space`), or the state that was found (`is unhealthy`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub measure: String,
-    /// The limit in readable form: `> 80`, `> 1.5 MB/s`, `unhealthy`, `> 2 in 10m`, or `30s` without samples.
+    /// The limit in readable form: `> 80`, `> 1.5 MB/s`, `unhealthy`, `> 2 in 10m`, or `30s` for a rule about missing
+    /// samples.
     pub limit: String,
     /// Whether the rule fires when no samples arrive.
     pub absence: bool,
@@ -60,10 +61,10 @@ pub struct Alert {
     pub at_ms: u64,
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
-    /// The meaning of `value`.
+    /// What `value` holds, for example the measured value, the growth of a counter, or a mean.
     #[serde(default)]
     pub sense: Sense,
-    /// The reason for the change, if the number does not show it. Example: the container was removed.
+    /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// Further facts about the container: how it ended, and its samples of the last minute.
@@ -76,7 +77,8 @@ pub struct Alert {
 }
 
 impl Alert {
-    /// Creates the alert for a change that a rule has caused (a verdict). `unit` is the unit of the sample.
+    /// Creates an alert from a `Verdict`, which says how the state of a rule has changed for one topic. `unit` is the
+    /// unit of the sample.
     #[must_use]
     pub fn new(verdict: &Verdict, unit: &str) -> Self {
         let Verdict { rule, topic, change } = verdict;
@@ -154,9 +156,9 @@ impl Alert {
         }
     }
 
-    /// Returns the payload of the record for this change. It is a flat JSON object, like every payload under
-    /// AKLight's topics. `state` is the state that the rule keeps for the topic. `messages` holds the unique
-    /// names (references) of the unsent messages about the alert.
+    /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object, like every
+    /// payload that AKLight itself writes. `state` is the state that the rule keeps for the topic. `messages` holds the
+    /// unique names (references) of the unsent messages about the alert.
     #[must_use]
     pub fn record_payload(
         &self,
@@ -222,8 +224,7 @@ impl Alert {
     }
 }
 
-/// The parts with which a message describes a rule's comparison: the name of the measured value, its
-/// unit and the limit.
+/// A rule's comparison as a message describes it: the name of the measured value, its unit and the limit.
 struct Reading {
     sense: Sense,
     measure: String,
@@ -243,7 +244,7 @@ impl Reading {
             }
         };
         let (mut measure, unit) = match (field.as_str(), window) {
-            // The growth of a value is a plain count, without a unit.
+            // The increase of a value within a time window is shown as a plain count, without a unit.
             (VALUE, Some(Window::Increase(_))) => (about::value(topic).to_owned(), ""),
             (VALUE, _) => (about::value(topic).to_owned(), unit),
             (field, _) => meaning(field),
@@ -271,8 +272,8 @@ impl Reading {
     }
 }
 
-/// Formats the limit of a rule. The text includes a unit only for values that messages convert to
-/// another unit, such as bytes to MB.
+/// Formats the limit of a rule. The text includes a unit only if the limit is converted for display, for example from
+/// bytes to MB.
 fn beyond(threshold: &Threshold, unit: &str) -> String {
     match unit {
         "bytes" | "bytes/s" | "us" => {
@@ -294,7 +295,7 @@ pub struct People {
 }
 
 /// Describes what happened, as in `web on nas: memory use is 93.1 %, limit > 80, for 5s`, followed by what is known
-/// about the container. The text leaves out the prefix of an alert's line and the name of the rule.
+/// about the container. The text has no prefix and does not name the rule.
 #[must_use]
 pub fn what(alert: &Alert) -> String {
     if !alert.said.is_empty() {
@@ -316,7 +317,7 @@ pub fn what(alert: &Alert) -> String {
     bounded(&format!("{}{lasted}{late}{context}", happened(alert)))
 }
 
-/// Describes what happened in a few words, without the duration and without the further facts about the container.
+/// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
 pub(crate) fn happened(alert: &Alert) -> String {
     let Alert { topic, limit, measure, reason, said, .. } = alert;
     let who = subject(topic);

@@ -50,7 +50,7 @@ pub struct DeadLetters {
     path: PathBuf,
 }
 
-/// Why dead letters cannot be kept or read.
+/// Why undelivered messages (dead letters) cannot be stored or read.
 #[derive(Debug, thiserror::Error)]
 pub enum DeadError {
     /// An error of the file system.
@@ -82,7 +82,7 @@ pub enum DeadError {
 }
 
 impl DeadLetters {
-    /// Returns the file of dead letters in `folder`. The file need not exist yet.
+    /// Returns the file in `folder` that holds undeliverable messages (dead letters). The file need not exist yet.
     #[must_use]
     pub fn of(folder: &Path) -> Self {
         Self { path: folder.join("alerts.dead") }
@@ -118,9 +118,9 @@ impl DeadLetters {
         file.write_all(&line).and_then(|()| file.sync_all()).map_err(error)
     }
 
-    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be sent
-    /// again. If a killed retry has left that file behind, nothing is moved, and only the letters in that
-    /// file are returned. The file stays until [`DeadLetters::forget_taken`] is called.
+    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be sent again. If
+    /// that file still exists because an earlier retry was killed, nothing is moved, and only the letters in that file
+    /// are returned. The file stays until [`DeadLetters::forget_taken`] is called.
     ///
     /// # Errors
     /// [`DeadError`]; no letter is lost then.
@@ -191,8 +191,8 @@ mod tests {
         let mode = std::fs::metadata(dead.path()).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(dead.take().expect("taken"), [letter("one"), letter("two")]);
-        // The consumer continues to append dead letters during a retry. If the retry is killed, the
-        // next retry starts with the letters that the killed retry had taken.
+        // The consumer continues to append dead letters while `alerts retry` runs. If that command is killed, its next
+        // run starts with the letters that the killed run had taken.
         dead.append(&letter("three")).expect("appended");
         assert_eq!(dead.take().expect("taken again"), [letter("one"), letter("two")]);
         dead.forget_taken().expect("forgotten");

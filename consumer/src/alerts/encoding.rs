@@ -49,7 +49,7 @@ const EDITED: &str = "edited";
 /// Why a text is not a valid state file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The first line is not that of a known version.
+    /// The first line is not the header of a known version of the file format.
     #[error("it does not begin with '{HEADER}'")]
     Header,
     /// The file is not valid UTF-8.

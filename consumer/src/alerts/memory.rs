@@ -24,24 +24,23 @@ use crate::rules::{Channel, Container};
 /// counted separately, so that an unreachable channel cannot use up the room of the others.
 pub const NOTICES_MAX: usize = 256;
 
-/// The maximum number of alerts in one message. With this limit, a phone can show the whole text even if
-/// all topics have the maximum length.
+/// The maximum number of alerts in one message. The limit keeps a message short enough to read on a phone. Further
+/// alerts go into another message.
 pub const GROUP_MAX: usize = 50;
 
 /// The maximum number of records about alerts (announcements) that wait for a broker. When this limit is reached,
 /// the consumer judges no samples until half of the records are stored. At the limit, the records take a few
 /// megabytes of the state file.
 ///
-/// The consumer checks this limit before each sample and before each search for missing samples. So the
-/// last sample or search may exceed the limit, by at most one record for each pair of topic and rule.
-/// After a crash, the waiting records are sent again, and the broker must recognize the repeats by their
-/// sequence numbers. The broker can do so, because it remembers twice as many sequence numbers as this
-/// limit.
+/// The consumer checks this limit before each sample and before each search for missing samples. So the records that
+/// the last sample or search creates may exceed the limit, by at most one record for each pair of topic and rule. After
+/// a crash, the waiting records are sent again, and the broker must recognize the repeats by their sequence numbers.
+/// The broker can do so, because it remembers twice as many sequence numbers as this limit.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
-/// channel had failed. If there are more, the oldest is removed. Without this limit, the stand-in of an alert that
-/// never fires again would stay forever.
+/// channel had failed. When the limit is exceeded, the oldest stand-in is forgotten. Without this limit, the stand-in
+/// of an alert that never fires again would stay forever.
 pub const STAND_INS_MAX: usize = 1_000;
 
 /// The maximum number of topics whose offsets are listed in the state file. The list is meant for people
@@ -62,8 +61,8 @@ pub enum Destination {
     },
     /// A webhook.
     Webhook {
-        /// The host, as in `ntfy.sh`. It is empty if the state file comes from an earlier version that supported
-        /// only one webhook.
+        /// The webhook's host name, such as `ntfy.sh`. It is empty if the state file comes from an earlier version that
+        /// supported only one webhook.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         to: String,
     },
@@ -132,14 +131,14 @@ pub struct Notice {
     /// The channels to try, in this order, if the message cannot be delivered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback: Vec<Channel>,
-    /// Whether the alerts were already reported through a fallback channel or on the console. This happens
-    /// when the message cannot be delivered for a while.
+    /// Whether the alerts were already reported through a fallback channel or on the console. They are reported there
+    /// when this message cannot be delivered for a while.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
-    /// The text that identifies the message, or empty if that text can be computed. The text must never
-    /// change. It is normally computed from the message's id and the time of its first alert: see
-    /// [`Self::reference`]. But that time may change when another consumer takes over the message, or when
-    /// its alerts are updated before it is sent. In these two cases, the original text is stored here.
+    /// The reference of the message, a text that identifies it and must never change. This field is normally empty, and
+    /// [`Self::reference`] computes the text from the message's id and the time of its first alert. But that time may
+    /// change when another consumer takes over the message, or when its alerts are updated before it is sent. In these
+    /// two cases, the original text is stored here.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the message when it accepted it.
@@ -193,8 +192,8 @@ impl Notice {
         std::iter::once(&self.alert).chain(&self.more)
     }
 
-    /// Applies the change `later` to a copy of the message's alerts, and returns the resulting alerts.
-    /// Returns `None` if the message does not contain the alert that has changed.
+    /// Returns a copy of the message's alerts, updated with `later`, which is a newer state of one of them. Returns
+    /// `None` if the message does not contain that alert.
     #[must_use]
     pub fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
         let after = |alert: &Alert| match alert.is_same(later) {
@@ -207,9 +206,9 @@ impl Notice {
         })
     }
 
-    /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts`
-    /// is empty. The copy keeps the unique name (reference) of the original. `consumer` is the id of the
-    /// sending consumer, which is part of that name.
+    /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts` is empty.
+    /// The copy keeps the unique name (reference) of the original. That name contains `consumer`, the id of the sending
+    /// consumer.
     #[must_use]
     pub fn telling(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
@@ -237,12 +236,12 @@ pub struct Standing {
     pub rule: String,
     /// The topic.
     pub topic: String,
-    /// The state.
+    /// The alert state of the topic under this rule.
     #[serde(flatten)]
     pub state: TopicState,
 }
 
-/// A channel that told people of an alert because another channel had failed.
+/// Records that a fallback channel reported an alert because the usual notification channel had failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandIn {
     /// The rule's name.
@@ -251,7 +250,7 @@ pub struct StandIn {
     pub topic: String,
     /// The channel that told people of the alert.
     pub channel: Channel,
-    /// Whether the channel has told people of the alert's end as well.
+    /// Whether the channel has also reported that the alert is resolved.
     #[serde(default)]
     pub ended: bool,
 }
@@ -285,7 +284,7 @@ pub struct Memory {
     pub labels: Vec<Labels>,
     /// The last known name of each container.
     pub names: Vec<Named>,
-    /// The state of each topic under each rule that judges it.
+    /// The alert state for each pair of a topic and a rule that applies to it.
     pub standings: Vec<Standing>,
     /// The rules that people added.
     pub rules: Vec<Added>,
@@ -302,12 +301,12 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Creates the state of a consumer that has processed no record. `now_ms` becomes part of the producer's id, so
-    /// that each new state file has a new id.
+    /// Creates the state of a consumer that has processed no record. The consumer writes its alert records under a
+    /// producer id that contains `now_ms`, so each new state file has a new producer id.
     #[must_use]
     pub fn new(consumer: &str, now_ms: u64) -> Self {
-        // A producer id has at most 128 bytes, so only the beginning of a long consumer name is used, to leave room for
-        // the time.
+        // The consumer's name is shortened so that the producer id, with the timestamp, stays within its limit of 128
+        // bytes.
         let head: String = consumer.chars().take(24).collect();
         Self {
             consumer: consumer.to_owned(),
@@ -344,8 +343,8 @@ impl Memory {
         }
     }
 
-    /// Removes a tenth of the entries of `processed`. It chooses the entries that are furthest behind the
-    /// current read position of their partition.
+    /// Removes a tenth of the entries of `processed` (the last processed offset of each topic). The removed offsets are
+    /// those furthest behind the read position of their partition.
     fn forget_stale(&mut self) {
         let behind = |partition: &PartitionId, offset: &Offset| {
             self.next.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
@@ -355,9 +354,9 @@ impl Memory {
         self.processed.retain(|(_, partition), offset| behind(partition, offset) < *most);
     }
 
-    /// Changes the name of a container. The entries for its acknowledged alerts and for its fallback
-    /// channels move to the new name. A mute that names the container is copied to the new name. The
-    /// original mute stays, so it also applies to any container that takes the old name.
+    /// Changes the name of a container. The entries for its alerts in `acknowledged` and in `stand_ins` (the fallback
+    /// channels that reported an alert) move to the new name. A mute that names the container is copied to the new
+    /// name. The original mute stays, so it also applies to any container that takes the old name.
     pub fn rename(&mut self, from: &Container, to: &Container) {
         for acknowledged in &mut self.acknowledged {
             if let Some(topic) = from.renamed(&acknowledged.topic, to) {
@@ -391,7 +390,8 @@ impl Memory {
         id
     }
 
-    /// Remembers a channel that reported an alert because another channel had failed.
+    /// Remembers that an alert was reported through a fallback channel, because its usual notification channel had
+    /// failed.
     pub fn stand_in(&mut self, stand_in: StandIn) {
         self.stand_ins.push_back(stand_in);
         if self.stand_ins.len() > STAND_INS_MAX {
@@ -399,7 +399,8 @@ impl Memory {
         }
     }
 
-    /// Adds a message that already has an id, for example from another consumer, and returns the id.
+    /// Adds a message under its existing id, and returns that id. This is used, for example, for a message that was
+    /// taken over from another consumer.
     pub fn restore(&mut self, notice: Notice) -> u64 {
         let id = notice.id;
         self.notices.push(notice);
@@ -435,8 +436,8 @@ impl Memory {
 mod tests {
     use super::*;
 
-    /// In a new file, sequence numbers begin with 1 again. Under the old producer id, the broker
-    /// would treat the new records as repeats and not store them.
+    /// With a new state file, sequence numbers begin with 1 again, so the consumer needs a new producer id. Under the
+    /// old id, the broker would treat the new records as repeats and not store them.
     #[test]
     fn a_new_memory_has_a_producer_of_its_own_whose_id_fits() {
         let (one, two) = (Memory::new("c", 5), Memory::new("c", 6));

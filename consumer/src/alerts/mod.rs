@@ -8,9 +8,8 @@
 //! 2. The memory is written as one file, atomically and synced ([`store`]).
 //! 3. Only then are messages sent: the console prints, the queues of the channels receive the messages
 //!    that are due, and the records about alerts go to the broker.
-//! 4. Delivered messages and stored records are removed from the memory, and the file is written again.
-//!    The record that caused them is acknowledged to the broker after the broker has stored the records
-//!    about its alerts.
+//! 4. Delivered messages and stored alert records are removed from the memory, and the file is written again. The
+//!    incoming record of step 1 is acknowledged only after the broker has stored the alert records that it caused.
 //!
 //! If the consumer is killed before step 2, no message was sent. The broker sends the record again, and the consumer
 //! judges it again from the old state. If the consumer is killed between steps 2 and 4, it skips the record after the
@@ -27,14 +26,14 @@
 //!
 //! # Two consumers of one name
 //!
-//! Of several consumers with the same id, on any machines, only one is active at a time: see
-//! [`crate::lease`]. When the first consumer stops, a second one continues its work. It gets the offsets
-//! from the broker, and the states of the alerts from their records (`engine::adopting`). It also sends
-//! the messages that wait in the state file of the first consumer (`engine::untold`). It can do so
-//! because the record of an alert lists the unsent messages about that alert. This record is stored
-//! before the sample is acknowledged to the broker. The second consumer sends each message under the
-//! same unique name (reference) as the first one. So repeats are avoided or recognized in the same way
-//! as after a kill (the table above).
+//! Of several consumers with the same id, on any machines, only one is active at a time: see [`crate::lease`]. When the
+//! first consumer stops, a second one continues its work. The second consumer gets the offsets from the broker, and the
+//! states of the alerts from the alert records (`engine::adopting`). It also sends the messages that the first consumer
+//! left unsent (`engine::untold`). It does not need the first consumer's state file for this, because the record of an
+//! alert lists the unsent messages about that alert. This record is stored before the sample that caused it is
+//! acknowledged to the broker. The second consumer sends each message under the same unique name (reference) as the
+//! first consumer would have used. So repeats are avoided or recognized in the same way as after a kill (the table
+//! above).
 //!
 //! A message can still be sent twice in two cases. In the first case, a machine dies after it has handed
 //! a message to a delivery service, but before it has recorded the alert at the broker. The next

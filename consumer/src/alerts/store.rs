@@ -71,10 +71,9 @@ pub enum StoreError {
     },
 }
 
-/// Whether the file `name` in `folder` was created by a consumer. A consumer creates a state file (which
-/// may be renamed as damaged), a lock file, and a file of undelivered messages. Other programs have
-/// files named `*.lock` too, so a lock file is accepted only if the matching state file is in the
-/// folder.
+/// Whether the file `name` in `folder` was created by a consumer. A consumer creates a state file (which is renamed if
+/// it is found damaged), a lock file, and a file of undelivered messages. Other programs have files named `*.lock` too,
+/// so a lock file is accepted only if the matching state file is in the folder.
 #[must_use]
 pub fn is_ours(folder: &Path, name: &str) -> bool {
     let consumer = name.strip_suffix(".lock");

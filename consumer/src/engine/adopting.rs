@@ -1,10 +1,10 @@
 //! Takes over from another consumer of the same name. The states of the other consumer's alerts are read from the
 //! records that it stored at the broker, because its state file is on another machine or lost.
 //!
-//! The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
-//! samples watches every topic that has a stored sample. The time without samples is counted from the
-//! takeover. State that is not in the records is lost: the growth of counters within a window, and the
-//! CPU and memory use of containers in the last minute.
+//! The records of alerts do not say which topics were receiving samples. So a rule that fires on missing samples
+//! watches every matching topic that has a stored sample. The time without samples is counted from the takeover. State
+//! that is not in the records is lost: the growth of counters within a window, and the CPU and memory use of containers
+//! in the last minute.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,13 +28,13 @@ use crate::sample::Sample;
 pub struct Left {
     /// The newest description of each container: the last record of each topic below `info/docker/`.
     pub infos: Vec<Message>,
-    /// The newest record of each topic that is watched by a rule about missing samples.
+    /// For each topic that a rule watches for missing samples, the topic's newest record.
     pub heard: Vec<Message>,
     /// The newest record of each alert, from the topics below `alerts/`.
     pub alerts: Vec<Message>,
     /// The records of users' actions, such as mutes and acknowledgements, the oldest first.
     pub actions: Vec<Message>,
-    /// The records about the delivery of the earlier consumer's messages.
+    /// The records that say whether the earlier consumer's notifications were delivered.
     pub deliveries: Vec<Message>,
 }
 
@@ -62,8 +62,7 @@ struct Record {
     sample_ts: Option<u64>,
     #[serde(default)]
     late: bool,
-    /// Whether the last notification that people received said that the alert fires. Missing in records of
-    /// earlier versions.
+    /// Whether people were last told that the alert is firing. Records from earlier versions lack this field.
     told: Option<bool>,
     #[serde(default)]
     consumer: String,
@@ -77,10 +76,9 @@ impl Record {
     /// Converts the record to an alert, so that people can be told of it.
     fn alert(&self) -> Alert {
         let kind = if self.state == "firing" { Kind::Fired } else { Kind::Resolved };
-        // The state `pending` means here that the previous alert is over and a new one may follow: the value is
-        // beyond the limit again, but not yet for long enough to fire. People must still be told that the
-        // previous alert is over. The text omits the record's value and times, because they belong to the new
-        // alert.
+        // The state `pending` means here that the previous alert is over and a new one may follow: the value is beyond
+        // the limit again, but not yet for long enough to fire. People must still be told that the previous alert is
+        // over. That message omits the record's value and times, because they belong to the new alert.
         let is_again = self.state == "pending";
         Alert {
             kind,
@@ -117,9 +115,9 @@ impl Engine {
         awaiting.map(|rule| rule.pattern.clone()).collect()
     }
 
-    /// Continues where another consumer with the same id stopped. Messages that the other consumer still had to send
-    /// are sent (`engine::untold`). This consumer may also have unsent messages from the time when it was last active.
-    /// They are sent only if the other consumer did not send them (`engine::outdated`).
+    /// Continues where another consumer with the same id stopped. This consumer sends the messages that the other one
+    /// left unsent (see `engine::untold`). This consumer may also have unsent messages of its own, from when it was
+    /// last active. It sends those only if the broker's log shows them as still pending (see `engine::outdated`).
     pub fn adopt(&mut self, left: &Left, now_ms: u64) {
         self.parts.book.forget_states();
         let messages = Messages::read(&self.parts.memory.consumer, &left.deliveries);
@@ -132,9 +130,9 @@ impl Engine {
         memory.acknowledged.clear();
         memory.stand_ins.clear();
         memory.mutes.clear();
-        // The actions of people are applied before the descriptions of containers. A description may say that a
-        // container was renamed, and the mutes must already be known so that they can be extended to the new
-        // name.
+        // Users' actions, such as muting an alert, are applied before the descriptions of containers (`left.infos`). A
+        // description may say that a container was renamed, and the mutes must already be known so that they can be
+        // extended to the new name.
         for message in &left.actions {
             match Action::parse(&message.payload, None) {
                 Ok(Action::Acknowledge { .. }) | Err(_) => {}
@@ -177,14 +175,15 @@ impl Engine {
         let (mut firing, mut untold) = (0, Vec::new());
         for record in records.filter(|record| record.consumer == own) {
             let Ok(topic) = Topic::new(&record.topic) else { continue };
-            // The other machine's clock may be ahead of this one's.
+            // The record may come from a consumer on another machine, whose clock may be ahead. So its time is capped
+            // at now.
             let at_ms = record.ts.min(now_ms);
             let since_ms = record.since.unwrap_or(at_ms).min(at_ms);
             let sample_ms = record.sample_ts.unwrap_or(at_ms);
             let phase = match record.state.as_str() {
                 "firing" => Phase::Firing { since_ms, said_ms: at_ms },
-                // The start time in the record (`since`) comes from the consumer's clock. It is converted, because
-                // `Phase::Pending` uses the clock of the machine that measured the samples.
+                // `Phase::Pending` uses the clock of the measured machine, but `since_ms` comes from the consumer's
+                // clock. So the time spent pending (`at_ms - since_ms`) is subtracted from the sample's timestamp.
                 "pending" => {
                     Phase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
                 }
@@ -196,8 +195,8 @@ impl Engine {
             let state = TopicState {
                 phase,
                 told,
-                // Samples up to this time were already judged, so they are ignored if the broker sends them again. The
-                // broker does so if they were not acknowledged in time.
+                // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker
+                // sends them again. The broker sends them again if the previous consumer did not acknowledge them.
                 sample_ms: sample_ms.saturating_add(1),
                 heard_ms: now_ms,
                 interval_ms: intervals.get(&topic).copied().unwrap_or_default(),

@@ -5,11 +5,11 @@
 //! begin and end within the backlog. So notifications wait until the whole backlog is read, and report
 //! only what is still true then.
 //!
-//! The backlog of a partition ends at the offset where its log ended when the consumer connected. The
-//! consumer may never reach that offset, because it may not subscribe to the topics of the last records.
-//! So it also treats the backlog as finished if no backlog record arrives for one tick (half a second),
-//! and after [`TICKS_MAX`] ticks at the latest. The end offsets come from a broker. If no broker has
-//! reported them by the second tick, the consumer stops waiting for them.
+//! The backlog of a partition ends at the offset where its log ended when the consumer connected. The consumer may
+//! never reach that offset, because the last records may belong to topics that it does not subscribe to. So the backlog
+//! also counts as finished if no backlog record arrives for one tick (half a second). In any case it counts as finished
+//! after [`TICKS_MAX`] ticks. The end offsets come from a broker. If no broker has reported them by the second tick,
+//! the consumer stops waiting for them.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +36,8 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Creates a backlog of the records before these offsets, which are the ends of the partitions' logs.
     pub(super) fn new(ends: &[(PartitionId, Offset)]) -> Self {
-        // `read` starts as true, so that the first call of `tick` does not end the backlog before any record has
-        // had time to arrive.
+        // `tick` stops waiting for the backlog if no record was read since the previous tick. `read` starts as true, so
+        // that the first record has time to arrive.
         Self { ends: ends.iter().copied().collect(), awaited: false, read: true, ticks: 0 }
     }
 
@@ -52,8 +52,8 @@ impl Backlog {
         offset < end
     }
 
-    /// Is called every half second. Ends the backlog if none of its records arrived since the last call, or if reading
-    /// it takes too long.
+    /// Called every half second. Stops waiting for the backlog (the records stored before the consumer connected) if no
+    /// backlog record has arrived since the last call, or if reading the backlog takes too long.
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
         if !std::mem::take(&mut self.read) || self.ticks >= TICKS_MAX {
@@ -68,8 +68,8 @@ impl Backlog {
 }
 
 impl Engine {
-    /// Notes that the records before these offsets were stored before the consumer connected (the backlog). People are
-    /// told of alerts only after all these records are read.
+    /// Sets the backlog: the records that were already stored when the consumer connected. `ends` holds the backlog's
+    /// end offset in each partition. Notifications wait until the whole backlog is read.
     pub fn read_backlog(&mut self, ends: &[(PartitionId, Offset)]) {
         self.backlog = Backlog::new(ends);
     }
@@ -80,15 +80,15 @@ impl Engine {
         self.backlog = Backlog { awaited: true, read: true, ..Backlog::default() };
     }
 
-    /// Is called every half second, to check whether the backlog is read. Also called while another consumer of this
-    /// name is active.
+    /// Checks whether the backlog (the records stored before this consumer connected) has been read. Called every half
+    /// second, even while another consumer with the same name is active.
     pub fn pass_backlog(&mut self) {
         self.backlog.tick();
     }
 
-    /// Returns the partitions in which the broker would resend records that this consumer has already
-    /// processed. `positions` holds the offsets from which the broker is going to send. Each result consists
-    /// of the partition, the broker's offset, and the next offset that this consumer has to process.
+    /// Returns the partitions in which the broker would resend records that this consumer has already processed.
+    /// `positions` holds the offsets from which the broker is going to send. Each result consists of the partition, its
+    /// offset from `positions`, and the next offset that this consumer has to process.
     #[must_use]
     pub fn behind(
         &self,
@@ -113,8 +113,8 @@ impl Engine {
     }
 
     /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
-    /// file is written and the broker has stored all records about alerts, because acknowledged work must survive the
-    /// loss of this machine.
+    /// file is written and the broker has stored all records about alerts. This ensures that a record is acknowledged
+    /// only when the results of processing it would survive the loss of this machine.
     #[must_use]
     pub fn last_processed(&self, partition: PartitionId) -> Option<Processed> {
         let known =
@@ -141,7 +141,8 @@ mod tests {
         assert!(backlog.take(ZERO, Offset(3)) && backlog.take(ZERO, Offset(4)));
         assert!(!backlog.take(ZERO, Offset(5)) && !backlog.is_over());
         backlog.tick();
-        // Between offsets 6 and 12, the log holds records that this consumer does not receive.
+        // The consumer does not receive the records between offsets 6 and 12. So it skips past offset 9, where the
+        // backlog of this partition ends.
         assert!(backlog.take(ONE, Offset(6)) && !backlog.take(ONE, Offset(12)));
         assert!(backlog.is_over());
     }

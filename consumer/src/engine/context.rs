@@ -65,7 +65,7 @@ struct Event {
     memory: Vec<f64>,
 }
 
-/// The facts about a container, in words.
+/// What is known about a container, as text to add to an alert.
 #[derive(Debug, Default, PartialEq)]
 struct Known {
     /// How the container ended.
@@ -106,8 +106,8 @@ impl Context {
             return;
         }
         let Some(recent) = self.recent(container) else { return };
-        // The event's own time is used only if the event was delayed. Otherwise the current time is used,
-        // because the sender's clock may be wrong.
+        // The event's own timestamp is used only if the event reached this consumer with a delay (`waited`). Otherwise
+        // the current time is used, because the sender's clock may be wrong.
         let at_ms = event.at_ms.filter(|_| event.waited).map_or(now_ms, |ms| ms.min(now_ms));
         let mut known = recent.event.take().unwrap_or_default();
         if at_ms.saturating_sub(known.at_ms) > EVENT_AGE_MS_MAX {
@@ -130,7 +130,7 @@ impl Context {
         recent.event = Some(known);
     }
 
-    /// Moves the facts about a container to its new name.
+    /// Keeps the recent samples and events of a renamed container under its new name.
     pub fn rename(&mut self, from: &Container, to: &Container) {
         if let Some(recent) = self.containers.remove(from) {
             self.containers.insert(to.clone(), recent);
@@ -162,14 +162,14 @@ impl Context {
     fn of(&self, container: &Container, now_ms: u64) -> Known {
         let Some(recent) = self.containers.get(container) else { return Known::default() };
         let fresh = |event: &&Event| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
-        // If a container ended before this consumer watched it, no event is known. Then its last `state` sample says
-        // how it ended.
+        // If a container ended before this consumer watched it, no event is known. Then `recent.failed`, which comes
+        // from the container's last `state` sample, says how it ended.
         let event = recent.event.as_ref().filter(fresh).or(recent.failed.as_ref());
         let (mut end, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
-            // The `state` sample of a container may arrive after its `oom` event and before its `die` event. Until the
-            // `die` event arrives, only the sample contains the exit code.
+            // `failed` comes from the container's last `state` sample. That sample may arrive after the `oom` event and
+            // before the `die` event. Until the `die` event arrives, only the sample contains the exit code.
             let failed = recent.failed.as_ref();
             let exit_code = event.exit_code.or(failed.and_then(|failed| failed.exit_code));
             let oom_killed = event.oom_killed || failed.is_some_and(|failed| failed.oom_killed);
@@ -244,7 +244,8 @@ mod tests {
         Container { producer: "p".to_owned(), name: "web".to_owned() }
     }
 
-    /// Returns what an alert about the container says: the measure and the context.
+    /// Creates an alert about the container `web`, and lets `Context::tell` add what is known about that container.
+    /// Returns the alert's fields `measure` and `context`.
     fn told(context: &Context, measure: &str, now_ms: u64) -> (String, String) {
         let topic = web().topic_of("state");
         let mut alert = Alert { topic, measure: measure.to_owned(), ..Alert::example() };

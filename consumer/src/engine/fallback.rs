@@ -15,11 +15,11 @@ use crate::rules::machine::TopicState;
 use crate::rules::{Channel, Kind, Rule};
 
 impl Engine {
-    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first remaining
-    /// channel that is set up and is not one of the rule's regular channels. If there is none, prints the
-    /// alerts on the console, unless the console is a regular channel of the rule. If several messages have
-    /// the same alerts and the same fallback channels, the alerts are reported only once. Returns the unique
-    /// names (references) of the new messages.
+    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first channel in
+    /// `notice.fallback` that is set up and is not one of the rule's regular channels. If there is none, prints the
+    /// alerts on the console, unless the console is a regular channel of the rule. If several messages have the same
+    /// alerts and the same fallback channels, the alerts are reported only once. Returns the unique names (references)
+    /// of the new messages.
     pub(super) fn fall_back(&mut self, notice: &Notice, now_ms: u64) -> BTreeSet<String> {
         let mut instead = BTreeSet::new();
         if notice.fell_back {
@@ -77,9 +77,9 @@ impl Engine {
         (!known).then(|| self.enqueue(destination, alert, rest.to_vec(), now_ms + 1, now_ms))
     }
 
-    /// Returns whether an alert of an undelivered message must be reported by another channel. A firing
-    /// alert must be reported if it still fires. The end of an alert must be reported unless an earlier
-    /// message about that alert still waits for the same destination.
+    /// Called when the message `notice`, which contains `alert`, could not be delivered. Returns whether another
+    /// channel must report the alert. A firing alert must be reported only if it still fires. The end of an alert must
+    /// be reported unless an earlier message about that alert is still waiting to be sent to the same destination.
     fn is_news(&self, notice: &Notice, alert: &Alert) -> bool {
         if alert.kind != Kind::Resolved {
             let topic = Topic::new(&alert.topic).ok();
@@ -94,9 +94,9 @@ impl Engine {
         })
     }
 
-    /// Returns whether the fallback channel `channel` must report `alert`. It must do so unless `alert` is
-    /// an end that the channel has already reported. If the alert fires, the channel is remembered, because
-    /// it must later report the end as well.
+    /// Returns whether the fallback channel `channel` must report `alert`. Returns false only if the alert is resolved
+    /// and the channel has already reported its end. A channel that reports a firing alert is remembered, because that
+    /// channel must later report the alert's end as well.
     fn stands_in(&mut self, alert: &Alert, channel: Channel) -> bool {
         let stand_ins = &mut self.parts.memory.stand_ins;
         let known = stand_ins.iter_mut().find(|it| it.is_of(alert) && it.channel == channel);
@@ -111,11 +111,11 @@ impl Engine {
         true
     }
 
-    /// Stores a new record at the broker for each firing alert of an undelivered message. The new record names the
-    /// fallback channels that report the alert.
+    /// For each firing alert in the undelivered message `notice`, stores the alert's state at the broker again. The new
+    /// record names the fallback channels that report the alert.
     fn restate_all(&mut self, notice: &Notice, now_ms: u64) {
         for alert in notice.alerts() {
-            // Every topic is also a pattern, which matches only that topic.
+            // `restate` takes a pattern. A topic is a valid pattern that matches only itself.
             if let Ok(pattern) = Pattern::new(&alert.topic) {
                 self.restate(&alert.rule, &pattern, now_ms);
             }
@@ -147,8 +147,8 @@ impl Engine {
         }
     }
 
-    /// Is called when an alert fires again. Forgets the fallback channels that have already reported the previous end
-    /// of the alert.
+    /// Called when an alert fires again after it has ended. Forgets each fallback channel that has already reported the
+    /// alert as ended.
     pub(super) fn forget_stand_ins(&mut self, alert: &Alert) {
         self.parts.memory.stand_ins.retain(|it| !it.is_of(alert) || !it.ended);
     }

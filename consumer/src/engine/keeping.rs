@@ -1,5 +1,5 @@
-//! Decides when the consumer's state is written to its file, and which records may be acknowledged to the broker after
-//! that.
+//! Decides when the consumer writes its state file, and which records it may acknowledge to the broker once the file is
+//! written.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(super) enum Unwritten {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Complaint {
     TooManyTopics,
-    /// The state file cannot be written. This problem is logged again if a write has succeeded in between.
+    /// The state file cannot be written. After a successful write, the next failure is logged again.
     File,
     Console,
 }
@@ -60,16 +60,16 @@ impl Engine {
         self.release(now_ms);
         self.commit_if(Unwritten::Soon, now_ms);
         self.tell(now_ms);
-        // The file is written a second time if `tell` has printed alerts on the console, because printed alerts
-        // are removed from the state. Ordinary samples do not cause this second write.
+        // If `tell` has printed messages on the console, write the state file again, so that the file no longer lists
+        // them as unsent. Only urgent changes (`AtOnce`) cause this second write; ordinary samples do not.
         self.commit_if(Unwritten::AtOnce, now_ms);
         if self.complaints.contains(&Complaint::File) {
             return Vec::new();
         }
         let processed = std::mem::take(&mut self.unacknowledged);
         if self.parts.store.is_none() {
-            // A consumer without a state file acknowledges nothing, so that the broker stores no position for it
-            // either.
+            // A consumer without a state file keeps nothing between runs. It acknowledges no records, so that the
+            // broker does not keep its position either.
             return Vec::new();
         }
         match self.unrecorded {
@@ -79,8 +79,8 @@ impl Engine {
         self.recorded()
     }
 
-    /// Returns the processed records that may now be acknowledged. A record may be acknowledged once the broker has
-    /// stored the alert records that resulted from it.
+    /// Returns the processed records that may now be acknowledged. A processed record may be acknowledged once the
+    /// broker has stored all alert records that the processing produced.
     pub fn recorded(&mut self) -> Vec<Processed> {
         let first = self.parts.memory.announcements.front().map(|first| first.sequence);
         let is_recorded = |(before, _): &mut (u64, Newest)| first.is_none_or(|at| at >= *before);

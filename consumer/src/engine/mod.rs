@@ -46,8 +46,8 @@ use keeping::{Complaint, Unwritten};
 use rules::Subscriptions;
 use telling::{Judging, Turn};
 
-/// The value of the field `state` that marks a consumer as removed from monitoring by a user. It appears
-/// in records under `consumers/{id}`.
+/// A record under `consumers/{id}` has this value in its field `state` if a user has removed the consumer from
+/// monitoring.
 pub(crate) const FORGOTTEN: &str = "forgotten";
 
 /// The maximum number of topics for which invalid payloads are counted. One warning is logged for each
@@ -85,12 +85,12 @@ pub struct Parts {
 /// A channel through which people are notified, with its recipients.
 #[derive(Debug)]
 pub struct Outlet {
-    /// The channel.
+    /// The kind of notification channel, such as e-mail.
     pub channel: Channel,
     /// The recipients. Each gets a message of its own.
     pub destinations: Vec<Destination>,
     /// The queue to the task that sends the messages. It has room for
-    /// [`memory::NOTICES_MAX`](crate::alerts::memory::NOTICES_MAX) orders.
+    /// [`memory::NOTICES_MAX`](crate::alerts::memory::NOTICES_MAX) messages.
     pub orders: mpsc::Sender<Order>,
 }
 
@@ -113,20 +113,20 @@ pub struct Engine {
     backlog: Backlog,
     units: HashMap<Topic, String>,
     broken: HashMap<Topic, u64>,
-    /// The newest processed record of each partition, if it was processed after the records in `unrecorded`.
-    /// These records wait until those in `unrecorded` are acknowledged.
+    /// For each partition, the newest record that is processed but not acknowledged yet. These records move to the
+    /// field `unrecorded` below when that field is empty. There they wait until the broker has stored the alerts that
+    /// they caused.
     unacknowledged: Newest,
-    /// A sequence number, and the newest processed record of each partition that is already saved in the
-    /// state file. These records are acknowledged only after the broker has stored all alert records below
-    /// the sequence number. Otherwise a consumer that takes over would skip the processed records without
-    /// finding their alerts.
+    /// A sequence number, and each partition's newest processed record as saved in the state file. These records are
+    /// acknowledged only after the broker has stored all alert records below that number. Otherwise a consumer that
+    /// takes over would skip the processed records but not find the alerts that they caused.
     unrecorded: Option<(u64, Newest)>,
     /// The ids of the unfinished messages that were handed to a sending task.
     handed: HashSet<u64>,
     /// The ids of the messages that an earlier run, or another consumer of this name, may already have sent.
     doubtful: HashSet<u64>,
-    /// The sequence number of the last alert record that was handed to the background task. That task stores
-    /// the records at the broker.
+    /// A background task sends the records about alerts to the broker. This is the sequence number of the last record
+    /// that was handed to that task.
     announced: u64,
     turn: Turn,
     /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
@@ -134,7 +134,7 @@ pub struct Engine {
     watching_since_ms: Option<u64>,
     unwritten: Unwritten,
     judging: Judging,
-    /// The problems that were logged and are not logged again.
+    /// The problems that have already been logged, so that each is logged only once.
     complaints: HashSet<Complaint>,
     repeats: u64,
 }
@@ -146,7 +146,8 @@ impl Engine {
         let of_file: Vec<_> = parts.book.rules().iter().map(|rule| Rule::clone(rule)).collect();
         parts.book.replace(rules::together(&of_file, &parts.memory.rules));
         for labels in std::mem::take(&mut parts.memory.labels) {
-            // Mistakes in the labels are ignored here, because they were reported when the labels were new.
+            // `book.label` adds the rules that a container's labels define. It returns the mistakes in the labels.
+            // These are ignored here, because they were reported when the labels first arrived.
             parts.book.label(labels, now_ms);
         }
         for Standing { rule, topic, state } in std::mem::take(&mut parts.memory.standings) {
@@ -213,8 +214,9 @@ impl Engine {
             _ if topic.as_str() == actions::TOPIC => self.act(payload, waited, now_ms),
             // The sample is ignored, because it was measured under a name that its container no longer has.
             (Ok(_), Some(About::Sample(container, _))) if self.names.is_left(&container) => {}
-            // A delayed sample is ignored if a user has removed its machine from monitoring. The sample may be older
-            // than the removal even though it arrives later, because the two records are in different partitions.
+            // A delayed sample is ignored if a user has removed the sample's machine from monitoring. The sample may
+            // have been measured before the removal and still arrive after the record of the removal, because the two
+            // are in different partitions.
             (Ok(sample), Some(About::Sample(container, _)))
                 if sample.waited && self.forgotten.contains(&container.producer) => {}
             (Ok(sample), Some(About::Info(container))) => {
@@ -250,8 +252,8 @@ impl Engine {
         self.unwritten.soon();
     }
 
-    /// Is called every half second. Ends mutes and, while a broker is connected, detects changes that only time causes,
-    /// such as a machine that sends no more samples.
+    /// Called every half second. Ends expired mutes. While a broker is connected, also checks the conditions that
+    /// become true just as time passes, such as a machine that has stopped sending samples.
     pub fn on_tick(&mut self, now_ms: u64) {
         self.end_mutes(now_ms);
         let Some(since_ms) = self.watching_since_ms else { return };
@@ -268,8 +270,8 @@ impl Engine {
         self.unwritten.soon();
     }
 
-    /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected.
-    /// Samples that were missing before that time cause no alert.
+    /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected. Rules that
+    /// fire on missing samples do not count any silence before that time.
     pub fn watch(&mut self, since_ms: Option<u64>) {
         self.watching_since_ms = since_ms;
     }
@@ -306,8 +308,8 @@ impl Engine {
             Event::Delivered { id, arrived } => {
                 self.handed.remove(&id);
                 let known = self.parts.memory.notices.iter().find(|notice| notice.id == id);
-                // The status `sent` is not recorded twice. It was already recorded if the delivery service returned an
-                // id (`sid`) for the message.
+                // If the message (`notice`) has a `sid`, the id that the delivery service gave it, then
+                // `Event::Accepted` has already reported the status `sent`. It is not reported again.
                 if arrived || known.is_some_and(|notice| notice.sid.is_none()) {
                     let status = if arrived { "delivered" } else { "sent" };
                     self.report(id, status, json!({}), now_ms);
@@ -330,8 +332,8 @@ impl Engine {
         }
     }
 
-    /// Removes the alert records with sequence numbers up to `sequence` from the waiting list. It is called
-    /// when the broker has answered these records.
+    /// Called when the broker has replied to all alert records up to the sequence number `sequence`. Removes them from
+    /// the queue of records to be stored.
     pub fn on_announced(&mut self, sequence: u64) {
         let waiting = &mut self.parts.memory.announcements;
         while waiting.front().is_some_and(|first| first.sequence <= sequence) {
@@ -340,7 +342,8 @@ impl Engine {
         if waiting.len() <= ANNOUNCEMENTS_MAX / 2 {
             self.judging = Judging::Running;
         }
-        // The write is not urgent. If a record is sent again after a crash, the broker stores it only once.
+        // The state file is written `soon`, not at once. If the consumer crashes before that, it sends the alert
+        // records again, but the broker stores each only once.
         self.unwritten.soon();
     }
 
@@ -352,7 +355,7 @@ impl Engine {
         self.judging == Judging::Paused
     }
 
-    /// Returns whether any due message has not been handed to its sending task yet.
+    /// Returns whether a notification is due but has not yet been handed to the task that sends it.
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
         let waits = |id: &u64| !self.handed.contains(id);
@@ -392,9 +395,9 @@ impl Engine {
                 self.follow_all(&verdicts, now_ms);
             }
         }
-        // If one part of a machine (such as a container) sends no more samples while other parts still do, that
-        // part has stopped. Delayed samples are not used for this check, because one topic may be far ahead of
-        // another while the consumer catches up on stored records.
+        // `end_stopped` ends the alerts of related topics that get no more samples while `topic` still does. Delayed
+        // samples (`waited`) are not used for this check, because one topic may be far ahead of another while the
+        // consumer catches up on stored records.
         if !sample.waited {
             let verdicts = self.parts.book.end_stopped(topic, now_ms);
             self.follow_all(&verdicts, now_ms);

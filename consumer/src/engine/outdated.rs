@@ -1,15 +1,14 @@
 //! Updates the state of a consumer that becomes active again after another consumer of the same name was active.
 //!
-//! The other consumer continued from the records in the log, so the log decides which of this consumer's
-//! unsent messages are still needed. A message is sent only if the log shows it as pending. A message
-//! that the log shows as sent is dropped. A message that is not in the log is dropped too: the other
-//! consumer did not know of it, but judged the same samples again and sent its own message if one was
-//! needed.
+//! The other consumer took its state from the records in the broker's log. So that log decides which of this consumer's
+//! unsent messages are still needed. A message is sent only if the log shows it as pending. A message that the log
+//! shows as sent is dropped. A message that is not in the log is dropped too: the other consumer did not know of it,
+//! but judged the same samples again and sent its own message if one was needed.
 //!
-//! Records about alerts and about messages may also still wait for the broker (announcements). None of
-//! these records is dropped, because their sequence numbers are consecutive, and the task that sends
-//! them (`notify::announce`) accepts no gap. Instead, each is updated with the current state of its
-//! alert or message.
+//! This consumer may also have announcements, which are records that the broker has not stored yet. Each describes an
+//! alert or a message. None of these records is dropped, because their sequence numbers are consecutive, and the task
+//! that sends them (`notify::announce`) accepts no gap. Instead, each is updated with the current state of its alert or
+//! message.
 
 use std::collections::HashMap;
 
@@ -21,8 +20,9 @@ use super::untold::Messages;
 use crate::alerts::{Announcement, Destination};
 
 impl Engine {
-    /// Discards the messages that another consumer with the same id has already handled. Also updates the alert records
-    /// that the broker has not acknowledged yet.
+    /// Discards the messages that another consumer with the same id has already handled. This consumer may also have
+    /// records about alerts or messages that the broker has not stored yet. Each is updated to match what the broker's
+    /// log says about that alert or message.
     pub(super) fn drop_outdated(&mut self, left: &Left, messages: &Messages) {
         let memory = &mut self.parts.memory;
         let consumer = memory.consumer.clone();
@@ -47,7 +47,8 @@ impl Engine {
     }
 }
 
-/// Returns what a record is about: the topic of an alert, or the text that identifies a message (its reference).
+/// Returns what a record is about. For an alert record, returns the record's topic. For a record about a notification
+/// message, returns the message's unique name, which is the payload's field `reference`.
 fn subject(topic: &str, payload: &str) -> Option<String> {
     if topic.starts_with("alerts/") {
         return Some(topic.to_owned());
@@ -56,8 +57,9 @@ fn subject(topic: &str, payload: &str) -> Option<String> {
     record["reference"].as_str().map(str::to_owned)
 }
 
-/// Returns a new payload for a record that still waits to be stored at the broker. Is used if the broker's log
-/// contains nothing about the alert or message that the record describes.
+/// Returns a new payload for an unsent record. The record describes an alert or a message, and the broker's log says
+/// nothing about that alert or message. An alert gets the state `ok`. A message that was still waiting gets the status
+/// `failed`.
 fn untold(announcement: &Announcement) -> String {
     let Ok(mut record) = serde_json::from_str::<Value>(&announcement.payload) else {
         return announcement.payload.clone();

@@ -1,9 +1,9 @@
 //! Handles acknowledgements, mutes and quiet hours.
 //!
 //! If an alert changes while it is muted or in quiet hours, the change is withheld: it is recorded and printed as
-//! usual, but no message is sent. The rule's state machine is informed that people were not notified. It reports the
-//! change again with each sample, as long as the state lasts. A message is sent once the mute or the quiet hours have
-//! ended. Reminders are withheld in the same way.
+//! usual, but no message is sent. The rule's state machine is informed that people were not notified, so it reports the
+//! change again with each sample while the alert stays in its new state. A message is sent once the mute or the quiet
+//! hours have ended. Reminders are withheld in the same way.
 //!
 //! No more samples will come if the container or the rule was removed. In that case, the message about
 //! the end of the alert is stored, and waits until the mute or the quiet hours end. It is sent earlier
@@ -23,7 +23,8 @@ use crate::rules::machine::{Phase, TopicState};
 use crate::rules::{Audience, Change, Condition, Kind, Rule, Severity, Verdict};
 
 impl Engine {
-    /// Applies an action of a user. `waited` says that the action was recorded while no consumer was running.
+    /// Applies a user's action, such as acknowledging or muting an alert. `waited` is true if the action was recorded
+    /// while no consumer was running.
     pub(super) fn act(&mut self, payload: &[u8], waited: bool, now_ms: u64) {
         let action = match Action::parse(payload, (!waited).then_some(now_ms)) {
             Ok(action) => action,
@@ -37,8 +38,8 @@ impl Engine {
                 self.acknowledge(&rule, &pattern, &by);
                 Some((rule, pattern))
             }
-            // A request to test the channels is ignored if it was stored while no consumer was running, because the
-            // user is no longer waiting for the test message.
+            // A request to test the channels is ignored if it was stored while no consumer was running (`waited`),
+            // because the user is no longer waiting for the test message.
             Action::Test { .. } if waited => None,
             Action::Test { by } => {
                 self.test_channels(&by, now_ms);
@@ -63,7 +64,7 @@ impl Engine {
         let outlets = self.parts.outlets.iter();
         let destinations: Vec<_> = outlets.flat_map(|outlet| outlet.destinations.clone()).collect();
         for destination in destinations {
-            // The test is not grouped with other alerts, because a user is waiting for it.
+            // A test message is not grouped with other alerts, because a user is waiting for it.
             let id = self.parts.memory.notify(Notice::new(0, destination, alert.clone()));
             self.report(id, "queued", json!({}), now_ms);
         }
@@ -102,8 +103,8 @@ impl Engine {
                 Some(touched)
             }
             Action::Unmute { rule, pattern } => {
-                // If the pattern is a single topic, every mute that applies to its alert is removed completely, even if
-                // that mute applies to other topics too.
+                // If the pattern names a single topic, every mute that silences `rule` for that topic is removed. Such
+                // a mute is removed completely, even if it covers other topics too.
                 let covers = |mute: &Mute| {
                     pattern.as_literal().is_some_and(|topic| mute.covers(&rule, topic))
                 };
@@ -127,7 +128,8 @@ impl Engine {
         })
     }
 
-    /// Records the current state of the firing alerts that match a rule and a pattern.
+    /// Stores a new record at the broker for each firing alert that matches `rule` and `pattern`. The record holds the
+    /// alert's current state.
     pub(super) fn restate(&mut self, rule: &str, pattern: &Pattern, now_ms: u64) {
         let every = rule == crate::alerts::actions::EVERY_RULE;
         let firing =

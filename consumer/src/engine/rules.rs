@@ -24,7 +24,7 @@ impl Engine {
         self.parts.book.rules()
     }
 
-    /// Replaces the rules and the quiet hours of the rules file.
+    /// Replaces the rules and the quiet hours that came from the rules file.
     pub fn replace_rules(&mut self, rules: Rules) {
         self.parts.quiet = rules.quiet;
         self.of_file = rules.list;

@@ -17,9 +17,8 @@ use crate::alerts::{Alert, Destination, Notice};
 use crate::rules::Kind;
 
 impl Engine {
-    /// Applies a change of an alert to a waiting message. The message must go to the given recipient and
-    /// already contain the alert. Returns the unique name (reference) of that message, or `None` if there is
-    /// no such message.
+    /// Looks for an unsent message to `destination` that already contains this alert, and writes the alert's new state
+    /// into that message. Returns the unique name (reference) of that message, or `None` if there is no such message.
     pub(super) fn tell_by_waiting(
         &mut self,
         destination: &Destination,
@@ -39,7 +38,7 @@ impl Engine {
         Some(reference)
     }
 
-    /// Removes an alert from all waiting messages, because people must not be told of it any more.
+    /// Removes an alert from the messages that wait to be sent, so that people are not notified of it.
     pub(super) fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
         let waiting = self.parts.memory.notices.iter().filter(|notice| {
             let is_kept = self.handed.contains(&notice.id) || self.doubtful.contains(&notice.id);
@@ -71,9 +70,9 @@ impl Engine {
         self.parts.memory.strike(id);
     }
 
-    /// Checks the alerts in the messages that are due. Removes an alert if it was acknowledged or muted while the
-    /// message waited, or if it now falls into quiet hours. After the mute or the quiet hours, the alert is sent if it
-    /// still applies.
+    /// Checks the messages that are due. Removes an alert from its message if the alert was acknowledged or muted while
+    /// the message waited, or if quiet hours now apply to the alert. When the mute or the quiet hours end, the alert is
+    /// sent if it is still current.
     pub(super) fn leave_in_peace(&mut self, now_ms: u64) {
         let waits = |id: &u64| !self.handed.contains(id) && !self.doubtful.contains(id);
         let notices = self.parts.memory.notices.iter();
@@ -113,8 +112,8 @@ impl Engine {
         !is_seen_to && self.withheld_until_ms(&people, alert.severity, now_ms).is_none()
     }
 
-    /// Queues a message about a change of an alert, to be sent when the mute or the quiet hours end. This is needed if
-    /// no later sample will report the change again.
+    /// Queues a message about a change of an alert, to be sent when the mute or the quiet hours end. Normally the next
+    /// sample triggers the delayed message. This function is used when no further sample will arrive.
     fn tell_later(&mut self, notice: &Notice, alert: &Alert, now_ms: u64) {
         let people = self.people(&alert.rule, &alert.topic, now_ms);
         let until_ms = self.withheld_until_ms(&people, alert.severity, now_ms);
@@ -123,8 +122,8 @@ impl Engine {
         self.enqueue(destination, alert, fallback, due_ms, now_ms);
     }
 
-    /// Marks a change as not sent to people, so that the next sample reports it again. The mark is also
-    /// stored at the broker, so that it is known if another consumer takes over.
+    /// Marks an alert's change as not yet sent to people, so that the next sample triggers the notification again. The
+    /// mark is also stored at the broker, in case another consumer takes over from this one.
     fn withhold(&mut self, alert: &Alert, now_ms: u64) {
         let (Ok(topic), Ok(pattern)) = (Topic::new(&alert.topic), Pattern::new(&alert.topic))
         else {

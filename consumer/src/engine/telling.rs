@@ -4,8 +4,8 @@
 //! Each message (notice) and record (announcement) is written to the state file before it is sent: see module `alerts`.
 //!
 //! Grouping: a message to people waits for `group_wait` before it is sent. Alerts that fire meanwhile for the same
-//! destination are added to it. If its alerts change while it waits, the message is updated (module `settling`). The
-//! console does not wait.
+//! destination are added to the waiting message. If one of these alerts changes during the wait, the message is updated
+//! (module `settling`). The console does not wait.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +50,9 @@ impl Engine {
         let Verdict { rule, topic, change } = verdict;
         let alert = self.alert(verdict, now_ms);
         let people = self.people(&rule.name, topic.as_str(), now_ms);
-        // People are not notified again that an acknowledged alert fires, not even when a mute or quiet hours end.
+        // Once an alert is acknowledged, people get no further message that it is firing. `again` covers both kinds of
+        // such messages: a reminder, and a `Fired` message that a mute or the quiet hours have delayed
+        // (`Audience::Telephone`).
         let again = alert.kind == Kind::Reminder
             || (alert.kind == Kind::Fired && change.audience == Audience::Telephone);
         if again && people.acknowledged_by.is_some() {
@@ -64,8 +66,9 @@ impl Engine {
         let mut from_ms = now_ms;
         if loud && let Some(until_ms) = self.withheld_until_ms(&people, rule.severity, now_ms) {
             if change.reason.is_some() {
-                // The message waits until the mute or the quiet hours end, because no later sample will report this
-                // change again.
+                // The alert ended because its rule was removed or its samples stopped. A mute or quiet hours hold back
+                // the message about this until `until_ms`. No later sample will trigger the message again, so it is
+                // delayed instead of dropped.
                 from_ms = until_ms;
             } else {
                 loud = false;
@@ -93,8 +96,9 @@ impl Engine {
         if is_unheard {
             self.withdraw(&alert, now_ms);
         }
-        // If the notification of a change was delayed, the change is stored at the broker again when people are
-        // finally notified. A consumer that takes over then knows that the notification is done.
+        // `Audience::Telephone` marks a delayed notification, whose alert is already stored at the broker. `announce`
+        // stores the alert again only if people are notified now (`loud`). A consumer that takes over then knows that
+        // they were notified.
         if (change.audience != Audience::Telephone || loud) && alert.kind != Kind::Reminder {
             self.announce(&alert, now_ms);
         }
@@ -109,7 +113,8 @@ impl Engine {
         }
     }
 
-    /// Creates the alert for a change that a rule has caused, with further details of its container.
+    /// Creates the alert for a change that a rule reports, such as beginning to fire. Adds details of the affected
+    /// container.
     pub(super) fn alert(&self, verdict: &Verdict, now_ms: u64) -> Alert {
         let mut alert = Alert::new(verdict, self.unit(&verdict.topic));
         self.context.tell(&mut alert, now_ms);
@@ -122,7 +127,7 @@ impl Engine {
         alert
     }
 
-    /// Queues a message about an alert to each recipient of its rule. The messages are not sent before `from_ms`.
+    /// Queues one message about `alert` for each recipient of `rule`. The messages are not sent before `from_ms`.
     pub(super) fn notify_people(&mut self, rule: &Rule, alert: &Alert, from_ms: u64, now_ms: u64) {
         let destinations: Vec<_> = self
             .parts
@@ -147,8 +152,8 @@ impl Engine {
         memory.notices.iter().filter(tells).map(|n| n.reference(&memory.consumer)).collect()
     }
 
-    /// Adds an alert to a message that still waits, or creates a new message. Returns the unique name (reference) of
-    /// the message.
+    /// Adds an alert to a message that is still waiting to be sent, or creates a new message. Returns the unique name
+    /// (reference) of the message.
     pub(super) fn enqueue(
         &mut self,
         destination: Destination,
@@ -167,7 +172,8 @@ impl Engine {
                 && notice.fallback == fallback
                 && !notice.fell_back
                 && notice.due_ms > now_ms
-                // An alert that waits for the end of quiet hours is not grouped with one that is sent now.
+                // Alerts share a message (`notice`) only if they are due at about the same time. So an alert that waits
+                // for the end of quiet hours is not grouped with one that is sent now.
                 && notice.due_ms.abs_diff(due_ms) <= group_wait_ms
                 && !handed.contains(&notice.id)
                 && !doubtful.contains(&notice.id)
@@ -204,7 +210,7 @@ impl Engine {
         }
     }
 
-    /// Stores a record with the status of a message, such as `queued`, at the broker.
+    /// Sends the broker a record with the delivery status of an alert message, such as `queued`.
     pub(super) fn report(&mut self, id: u64, status: &str, further: Value, now_ms: u64) {
         let memory = &self.parts.memory;
         let Some(notice) = memory.notices.iter().find(|notice| notice.id == id) else { return };
@@ -251,8 +257,8 @@ impl Engine {
         }
     }
 
-    /// Starts to send messages, because no other consumer of this name is active. Messages that the last run may not
-    /// have finished are sent first. Further calls do nothing.
+    /// Starts to send messages. Call it once no other consumer of this name is active. Messages left over from this
+    /// consumer's previous run are sent first. Further calls do nothing.
     pub fn begin(&mut self, now_ms: u64) {
         if self.turn == Turn::Active {
             return;
@@ -266,8 +272,8 @@ impl Engine {
         self.commit_if(Unwritten::Soon, now_ms);
     }
 
-    /// Clears the flag `unsent` of the messages that are about to be sent. The flags are written to the state file
-    /// before these messages are sent, so that the next run knows which messages were certainly not sent.
+    /// Clears the flag `unsent` of the messages that are about to be sent. The change is saved in the state file before
+    /// they are sent. So after a restart, a message that still has the flag was certainly not sent.
     pub(super) fn release(&mut self, now_ms: u64) {
         if self.turn == Turn::Waiting || !self.backlog.is_over() {
             return;
@@ -289,8 +295,9 @@ impl Engine {
         outlets.find(|outlet| outlet.destinations.contains(destination)).or(first)
     }
 
-    /// Passes the due messages (see `release`) and the alert records to their sending tasks. Each message or
-    /// record is passed only once. Messages for the console are printed directly.
+    /// Passes the messages that are due, and the alert records, to their sending tasks. Call `release` first, because a
+    /// message is passed only after `release` has cleared its flag `unsent`. Each message or record is passed only
+    /// once. Messages for the console are printed directly.
     pub(super) fn tell(&mut self, now_ms: u64) {
         if self.turn == Turn::Waiting {
             return;
@@ -311,8 +318,8 @@ impl Engine {
             }
             let channel = notice.destination.channel();
             match self.outlet(&notice.destination) {
-                // The queue refuses a message only if the sending task has stopped, which happens when the consumer
-                // stops.
+                // `orders` is the queue of the task that sends messages to this destination. `try_send` fails only if
+                // that task has stopped, which happens when the consumer stops.
                 Some(outlet) => {
                     if outlet.orders.try_send(Order { notice, maybe_sent }).is_ok() {
                         self.handed.insert(id);
@@ -329,8 +336,8 @@ impl Engine {
         let announced = self.announced;
         let waiting = self.parts.memory.announcements.iter();
         for announcement in waiting.filter(|waiting| waiting.sequence > announced) {
-            // If the queue is full, this record and all later ones wait until it has room again, because their order
-            // must be kept.
+            // If the queue to the broker is full, this alert record (`announcement`) and all later ones wait for room,
+            // because their order must be kept.
             if self.parts.announcements.try_send(announcement.clone()).is_err() {
                 break;
             }
@@ -349,7 +356,7 @@ impl Engine {
     }
 
     /// Gives up a message that cannot be delivered: keeps it in `alerts.dead`, reports it on the console, and sends its
-    /// alerts by the next channel.
+    /// alerts through a fallback channel.
     pub(super) fn bury(&mut self, id: u64, reason: &str, now_ms: u64) {
         let known = self.parts.memory.notices.iter().find(|notice| notice.id == id);
         let Some(notice) = known.cloned() else { return };
@@ -379,7 +386,8 @@ impl Engine {
     }
 }
 
-/// Returns the additional fields in the record of a message that is delayed or has failed.
+/// Returns the extra fields for the record that reports a delayed or failed message. `instead` names the fallback
+/// channels that send the message's alerts.
 fn failure(reason: &str, instead: &BTreeSet<String>) -> Value {
     let mut failure = json!({ "reason": reason });
     if !instead.is_empty() {

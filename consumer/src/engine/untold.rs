@@ -35,19 +35,19 @@ struct Record {
     instead: Vec<String>,
 }
 
-/// The state of a message, collected from its records.
+/// The delivery state of a message, rebuilt from the delivery records that are stored at the broker.
 struct Known {
     id: u64,
     channel: Channel,
     recipient: usize,
     done: bool,
-    /// Whether the alerts were reported by another channel or on the console instead.
+    /// Whether this message's alerts were reported by a fallback channel or on the console instead.
     fell_back: bool,
-    /// The unique names (references) of the messages that other channels sent in place of this message.
+    /// The messages that other channels sent in place of this one, each given by its unique name (reference).
     instead: Vec<String>,
 }
 
-/// The state of each message of another consumer, by the message's unique name (reference).
+/// The delivery state of another consumer's notifications. The key is the notification's unique name (reference).
 pub(super) struct Messages {
     known: BTreeMap<String, Known>,
     highest_id: u64,
@@ -85,7 +85,8 @@ impl Messages {
         self.known.get(reference).is_some_and(|known| !known.done)
     }
 
-    /// Returns the last message about an alert for each recipient, or `None` if there is no record of any message.
+    /// `references` holds the unique names of the messages about one alert. Returns, for each recipient, the name of
+    /// the last message. Returns `None` if none of the messages has a delivery record.
     fn last(&self, references: Vec<String>) -> Option<BTreeMap<(Channel, usize), &str>> {
         let mut last = BTreeMap::new();
         let mut rest = VecDeque::from(references);
@@ -107,7 +108,8 @@ impl Engine {
         untold: Vec<Untold>,
         now_ms: u64,
     ) -> usize {
-        // New ids start after the last id of the consumer that was active before, so that no id is used twice.
+        // The ids of new messages (`next_notice`) start after the highest id that the previously active consumer used,
+        // so that no id is used twice.
         let memory = &mut self.parts.memory;
         memory.next_notice = memory.next_notice.max(messages.highest_id + 1);
         let before = memory.notices.len();
@@ -118,8 +120,8 @@ impl Engine {
             let withheld_ms = self.withheld_until_ms(&people, alert.severity, now_ms);
             let rule = self.parts.book.rule(&alert.rule, &topic).cloned();
             let Some(last) = messages.last(references) else {
-                // People must be notified of the alert, but the log has no record of a message about it. So a new
-                // message is created.
+                // People must be notified of the alert, but the broker's log has no record of a message about it. So a
+                // new message is created.
                 if let Some(rule) = rule {
                     self.notify_people(&rule, &alert, withheld_ms.unwrap_or(now_ms), now_ms);
                 }
@@ -152,8 +154,8 @@ impl Engine {
         for (reference, notice) in again {
             let own = memory.notices.iter().find(|own| own.id == notice.id);
             if own.is_some_and(|own| own.reference(&memory.consumer) == reference) {
-                // The message is not added again, because this consumer still has it from before the other consumer
-                // took over.
+                // This consumer was the active consumer before, and still has this message (`notice`) from that time.
+                // So the message is not added again.
                 continue;
             }
             let id = if own.is_some() { memory.notify(notice) } else { memory.restore(notice) };

@@ -29,7 +29,8 @@ pub fn subject(topic: &str) -> String {
     }
 }
 
-/// Returns what the `value` of a topic's samples measures. The text is empty if AKLight does not know this.
+/// Returns a few words that say what the field `value` means in this topic's samples, such as "used disk space". The
+/// text is empty for an unknown topic.
 #[must_use]
 pub fn value(topic: &str) -> &'static str {
     if machine_of(topic).is_none() {

@@ -6,9 +6,9 @@
 //! removed from the state file before a crash is sent again under its old sequence number, and the broker stores it
 //! once.
 //!
-//! Many records are in flight at once, because thousands of alerts may fire together. But each topic has
-//! only one record in flight, because a briefly overloaded broker could store two records in the wrong
-//! order. The records are reported as done in the order of their sequence numbers.
+//! Many records are in flight at once, because thousands of alerts may fire together. But each topic has only one
+//! record in flight. If it had two, a briefly overloaded broker could store them in the wrong order. The records are
+//! reported as done in the order of their sequence numbers.
 
 use std::collections::HashSet;
 
@@ -22,8 +22,8 @@ use tracing::{debug, warn};
 
 use crate::alerts::Announcement;
 
-/// Stores the queued records about alerts at the broker until the queue is closed. Reports the sequence number of each
-/// finished record.
+/// Sends the queued alert records to the broker until the queue is closed. When the broker has answered a record, sends
+/// the record's sequence number to `done`.
 ///
 /// Invariant: the first record has the sequence number `next_sequence`, and each further sequence number is one higher.
 pub async fn announce(

@@ -1,11 +1,10 @@
 //! The services that deliver messages: Twilio, a webhook, a mail server. The task that sends messages uses all of them
 //! in the same way.
 //!
-//! Each service has its own client, which converts the answers of the service to a [`Found`] or a
-//! [`Failure`]. Only Twilio can be asked whether it has a message and whether it delivered the message.
-//! The other services may get a message twice if it is unknown whether they accepted it. Each message
-//! carries its reference (`Idempotency-Key`, `Message-ID`), which is the same in every attempt, so that
-//! the receiver can recognize a repeated message.
+//! Each service has its own client, which converts the answers of the service to a [`Found`] or a [`Failure`]. Only
+//! Twilio can be asked whether it has a message and whether it delivered the message. With the other services, a
+//! message is sent again if the result of an attempt is unknown, so it may arrive twice. To let the receiver recognize
+//! the repeat, every attempt carries the same message id (`Idempotency-Key`, `Message-ID`).
 
 use super::email::Email;
 use super::figures::moment;
@@ -76,7 +75,7 @@ impl Carrier {
         }
     }
 
-    /// Returns whether the delivery service can be asked if it already has a message.
+    /// Returns whether the delivery service offers a way to check that it has already received a given message.
     #[must_use]
     pub const fn looks_up(&self) -> bool {
         matches!(self, Self::Twilio(_))
@@ -112,8 +111,8 @@ impl Carrier {
         }
     }
 
-    /// Looks up a message that the delivery service may have accepted. The outer error means that the lookup failed,
-    /// the inner error that the message failed.
+    /// Asks the delivery service whether it has already accepted a message. The outer error means that this request
+    /// failed. The inner error means that the service has the message but failed to deliver it.
     ///
     /// # Errors
     /// [`Failure`].
@@ -127,11 +126,11 @@ impl Carrier {
         twilio.find(recipient(letter.notice)?, letter.reference, day).await
     }
 
-    /// Asks for the status of a message that the delivery service accepted. The outer error means that the request
-    /// failed, the inner error that the message failed.
+    /// Asks for the status of a message that the delivery service accepted. The inner error means that the service
+    /// could not deliver the message.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// A [`Failure`] if the request for the status fails.
     pub async fn status(&self, sid: &str) -> Result<Result<Found, Failure>, Failure> {
         match self {
             Self::Twilio(twilio) => twilio.status(sid).await,

@@ -1,4 +1,4 @@
-//! Sets up the channels. All of them are checked, and all mistakes are reported at once.
+//! Sets up the notification channels. The settings of all channels are checked, and all mistakes are reported at once.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ fn list<T>(of: impl IntoIterator<Item = T>, carrier: fn(T) -> Carrier) -> Vec<Ca
 }
 
 impl ChannelArgs {
-    /// Returns the address of the web page, if it is set.
+    /// Returns the address of AKLight's web page (`--page-url`), if it is set.
     #[must_use]
     pub fn page(&self) -> Option<String> {
         given(&self.page_url)
@@ -43,7 +43,7 @@ impl ChannelArgs {
     /// Returns the delivery services that are set up.
     ///
     /// # Errors
-    /// Every mistake, as a sentence.
+    /// When the settings are invalid. The error holds one sentence for each mistake.
     pub fn resolve(
         &self,
         patience: &Patience,

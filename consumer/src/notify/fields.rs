@@ -84,8 +84,9 @@ pub fn equality(field: &str, same: bool, expected: &str) -> String {
 /// The word that describes a failed container if no details are known.
 pub const FAILED: &str = "failed";
 
-/// Describes the condition of a container or machine as part of a sentence: `failed`, `is unhealthy`, and `runs again`
-/// once the condition is over. Returns `None` for fields that do not describe such a condition.
+/// Describes the condition of a container or machine as part of a sentence, such as `failed` or `is unhealthy`. If the
+/// condition is `over`, these become `runs again` and `is no longer unhealthy`. Returns `None` for fields that do not
+/// describe such a condition.
 #[must_use]
 pub fn condition(field: &str, words: &str, over: bool) -> Option<String> {
     let is_over = |text: &str| if over { "runs again".to_owned() } else { text.to_owned() };

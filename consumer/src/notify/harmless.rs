@@ -19,7 +19,8 @@ pub fn chat(text: &str) -> String {
         let rest = &text[at + c.len_utf8()..];
         let begins = match c {
             '@' => true,
-            // A `<` before a blank, a digit or `=` is a comparison, as in `< 10`.
+            // A `<` may begin a link or a mention. But before a blank, a digit or `=`, it is a comparison, as in `<
+            // 10`.
             '<' => rest.starts_with(|c: char| !c.is_whitespace() && !matches!(c, '=' | '0'..='9')),
             ':' => rest.starts_with("//"),
             _ => false,
@@ -45,7 +46,7 @@ pub fn discord(text: &str) -> String {
     let mut begins_line = true;
     for c in chat(text).chars() {
         let is_markup = matches!(c, '\\' | '*' | '_' | '~' | '`' | '|' | '[' | ']' | '<');
-        // These begin headings, quotes and lists.
+        // At the start of a line, `#`, `>` and `-` begin a heading, a quote and a list.
         if is_markup || (begins_line && matches!(c, '#' | '>' | '-')) {
             out.push('\\');
         }

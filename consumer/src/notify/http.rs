@@ -16,7 +16,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 /// when it lists 200 messages of 1,600 characters each.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-/// The advice for a machine without root certificates.
+/// The hint that is added to an error message if the machine's root certificates may be missing.
 pub(super) const NO_ROOTS: &str = "are the system's root certificates installed (ca-certificates)? If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?";
 
 /// Creates an HTTP client that has timeouts and does not follow redirects.

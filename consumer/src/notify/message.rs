@@ -22,7 +22,8 @@ pub const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
 /// The words that begin the line of an alert that is over.
 pub const RESOLVED: &str = "--- RESOLVED ---";
 
-/// Returns the words that begin an alert's line, or `None` if people are not notified of the change.
+/// Returns the words that begin an alert's line in a message, or `None` if people are not notified of this kind of
+/// change.
 #[must_use]
 pub const fn mark(kind: Kind) -> Option<&'static str> {
     match kind {
@@ -44,7 +45,8 @@ pub fn link(notice: &Notice, page: &str) -> String {
     let topic = Topic::new(&notice.alert.topic).ok();
     match topic.as_ref().and_then(About::of) {
         Some(About::Sample(container, _)) if notice.more.is_empty() => {
-            // A name may contain percent escapes, so their `%` is escaped once more.
+            // A name may already contain percent escapes, such as `%2F`. The `%` is escaped again, so that decoding the
+            // link gives the name unchanged.
             let encoded = |name: &str| name.replace('%', "%25");
             format!("{page}/#/c/{}/{}", encoded(&container.producer), encoded(&container.name))
         }
@@ -70,8 +72,8 @@ pub fn body(letter: Letter<'_>) -> String {
     format!("{state_mark}\n{text}\n{link}{reference}")
 }
 
-/// The variables of a WhatsApp template: 1 firing or resolved, 2 rule, 3 severity, 4 what
-/// happened, 5 the reference.
+/// Returns the numbered variables of a WhatsApp template as JSON. They are the state, firing or resolved (1), the rule
+/// (2), the severity (3), what happened (4), and `reference`, the unique name of the message (5).
 #[must_use]
 pub fn variables(notice: &Notice, reference: &str) -> String {
     let more = match notice.more.len() {

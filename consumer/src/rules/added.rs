@@ -9,12 +9,12 @@ use super::{Rule, file};
 /// The maximum number of rules that can be added on the web page. People who need more write a rules file.
 pub const ADDED_MAX: usize = 100;
 
-/// A rule that was added on the web page, with the field names that records of `actions/alerts` use.
+/// A rule that was added on the web page. Its fields are named as in the JSON records of the topic `actions/alerts`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Added {
     /// The rule's name.
     pub rule: String,
-    /// The pattern of the topics that the rule judges.
+    /// The pattern of the topics that the rule applies to.
     pub r#match: String,
     /// The condition under which the rule fires, as in `> 80`.
     pub fire: String,
@@ -28,7 +28,7 @@ pub struct Added {
     pub by: String,
 }
 
-/// The rule as a table of a rules file.
+/// An added rule, in the form of the TOML table that would define it in a rules file.
 #[derive(Serialize)]
 struct Table<'a> {
     name: &'a str,

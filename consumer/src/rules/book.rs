@@ -31,7 +31,8 @@ use crate::sample::Sample;
 /// thousands of topics.
 pub const TOPICS_MAX: usize = 100_000;
 
-/// The maximum number of containers whose labels define rules. Each container has nine topics.
+/// The maximum number of containers whose labels define rules. It is derived from the limit on topics, assuming nine
+/// topics for each container.
 pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
 /// The prefixes of the topics that consumers and people write to. Rules do not judge these topics,
@@ -40,11 +41,11 @@ const OWN_TOPICS: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
 /// The reason why an alert ends when its container is removed.
 const REMOVED: &str = "the container was removed";
-/// The reason why an alert is no longer recorded under a container's old name.
+/// When a container is renamed, the alerts under its old name end with this reason.
 const RENAMED: &str = "the container was renamed";
 /// The reason why an alert ends when its machine is removed.
 const FORGOTTEN: &str = "the machine was forgotten";
-/// The reason why an alert about a silent consumer ends when people remove that consumer.
+/// The reason that is reported when an alert about a silent consumer ends because a user removed that consumer.
 const CONSUMER_FORGOTTEN: &str = "the consumer was forgotten";
 /// The reason why an alert ends when its rule is removed.
 const RULE_GONE: &str = "its rule is gone";
@@ -56,11 +57,11 @@ pub struct Verdict {
     pub rule: Arc<Rule>,
     /// The topic that the change is about.
     pub topic: Topic,
-    /// The change.
+    /// What changed, and which channels are notified of it.
     pub change: Change,
 }
 
-/// The labels of a container that define alert rules, in the form that the state file holds.
+/// One container's labels that define alert rules, as they are saved in the consumer's state file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Labels {
     /// The container that has the labels.
@@ -86,8 +87,8 @@ pub struct Book {
     containers: BTreeMap<Container, Known>,
     topics: BTreeMap<Topic, Vec<(Arc<Rule>, TopicState)>>,
     namesakes: Namesakes,
-    /// The states whose rules were removed, each with its topic and its rule. The next call of `tick` ends
-    /// these states.
+    /// The alert states of rules that were removed, each with its topic and its rule. The next call of `tick` ends
+    /// these alerts.
     gone: Vec<(Topic, Arc<Rule>, TopicState)>,
 }
 
@@ -98,7 +99,7 @@ pub enum Judged {
     Changes(Vec<Verdict>),
     /// No rule matches the topic.
     NoRule,
-    /// The topic is new, and the maximum number of topics is reached.
+    /// The sample was not checked, because its topic is new and the maximum number of topics is reached.
     TooManyTopics,
 }
 
@@ -116,7 +117,7 @@ impl Book {
         &self.rules
     }
 
-    /// Whether a rule matches the topic.
+    /// Whether any rule matches the topic.
     #[must_use]
     pub fn matches(&self, topic: &Topic) -> bool {
         !self.fresh(topic).is_empty()
@@ -146,8 +147,8 @@ impl Book {
         Judged::Changes(verdicts)
     }
 
-    /// Checks every topic for changes that need no new sample, such as missing samples. Also ends the states
-    /// whose rules were removed.
+    /// Checks every topic for alerts that change just because time has passed, for example because its samples have
+    /// stopped. Also ends the alerts of rules that were removed.
     pub fn tick(&mut self, now_ms: u64, watching_since_ms: u64) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         for (topic, rule, state) in std::mem::take(&mut self.gone) {
@@ -202,7 +203,7 @@ impl Book {
         (verdicts, mistakes)
     }
 
-    /// Removes a container with its labels and states. Returns the alerts that end because of that.
+    /// Removes a container with its labels and alert states. Returns the alerts that end because of that.
     pub fn remove(&mut self, container: &Container, now_ms: u64) -> Vec<Verdict> {
         self.containers.remove(container);
         self.end_all(&self.topics_of(container), REMOVED, now_ms)
@@ -216,13 +217,13 @@ impl Book {
         self.end_all(&topics.cloned().collect::<Vec<_>>(), FORGOTTEN, now_ms)
     }
 
-    /// Removes a consumer that people no longer want to watch, so that its missing reports cause no alert.
-    /// Returns the alerts that end because of the removal.
+    /// Stops monitoring a consumer that a user has removed, so that its missing status reports cause no alert. Returns
+    /// the alerts that end because of the removal.
     pub fn forget_consumer(&mut self, topic: &Topic, now_ms: u64) -> Vec<Verdict> {
         self.end_all(std::slice::from_ref(topic), CONSUMER_FORGOTTEN, now_ms)
     }
 
-    /// Returns the number of machines and the number of containers that are judged.
+    /// Returns the number of machines and the number of containers whose samples are checked against the rules.
     #[must_use]
     pub fn watched(&self) -> (usize, usize) {
         // The topics are sorted, so those of one machine, and those of one container, are adjacent.
@@ -248,8 +249,8 @@ impl Book {
         verdicts
     }
 
-    /// Renames a container, and moves its labels and states to the new name. Returns the alerts that end under the old
-    /// name.
+    /// Renames a container, and moves its labels and alert states to the new name. Returns the alerts that end under
+    /// the old name.
     pub fn rename(&mut self, from: &Container, to: &Container, now_ms: u64) -> Vec<Verdict> {
         if let Some(known) = self.containers.remove(from) {
             self.label(Labels { container: to.clone(), labels: known.labels }, now_ms);
@@ -274,23 +275,24 @@ impl Book {
         verdicts
     }
 
-    /// Records that the message about a change of an alert was held back, for example by a mute. The message
-    /// is sent as soon as messages are allowed again, unless the alert has changed back by then.
+    /// Records that an alert has changed but the message about it was held back, for example by a mute. The message is
+    /// sent as soon as messages are allowed again, unless the alert has changed back by then.
     pub fn withhold(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.told = !state.is_firing();
         }
     }
 
-    /// Notes that a reminder of an alert was not sent, because of a mute, for example. It is sent as soon as messages
-    /// are allowed again.
+    /// Notes that a reminder of an alert was held back, for example because the alert is muted. The reminder is sent as
+    /// soon as messages are allowed again.
     pub fn owe_reminder(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.reminder_owed = true;
         }
     }
 
-    /// Adjusts all states after the consumer's clock was changed by `by_ms`: see [`TopicState::clock_set`].
+    /// Adjusts the timestamps in the states of all topics after the consumer's clock was changed by `by_ms`: see
+    /// [`TopicState::clock_set`].
     pub fn clock_set(&mut self, by_ms: i64) {
         let states = self.topics.values_mut().flatten().map(|(_, state)| state);
         for state in states.chain(self.gone.iter_mut().map(|(_, _, state)| state)) {
@@ -312,7 +314,7 @@ impl Book {
         states.find(|(of, _)| of.name == rule).map(|(_, state)| state)
     }
 
-    /// Returns the rule with this name that judges a topic.
+    /// Returns the rule called `name`, if it applies to `topic`.
     #[must_use]
     pub fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
         let mut states = self.topics.get(topic)?.iter();
@@ -350,8 +352,8 @@ impl Book {
         self.states().filter(|(_, _, state)| state.is_firing())
     }
 
-    /// Restores a stored state. If its rule was removed or no longer matches, the state ends with the next call of
-    /// `tick`.
+    /// Restores the saved state of a topic under a rule. If the rule was removed or no longer matches the topic, the
+    /// next call of `tick` ends any alert of this state.
     pub fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
         if !self.topics.contains_key(topic) {
             let mut fresh = self.fresh(topic);
@@ -449,8 +451,8 @@ fn is_silence(rule: &Rule) -> bool {
     matches!(rule.condition, Condition::Absent { .. })
 }
 
-/// Ends the state of a topic under a rule without notifying anybody. This is used in two cases in which
-/// the problem may persist: the topic continues under another name, or its rule was removed.
+/// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic continues under
+/// another name or the alert's rule was removed, because the problem may then still exist.
 fn end_unheard(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Change> {
     let change = end(state, reason, now_ms)?;
     Some(Change { kind: Kind::Lapsed, audience: Audience::Quiet, ..change })
@@ -469,8 +471,8 @@ fn stand_in(name: &str, topic: &Topic) -> Option<Rule> {
     })
 }
 
-/// Returns when the last sample of a topic arrived, and how often the topic is measured. Each state of the topic
-/// contains both values.
+/// Returns when the last sample of a topic arrived, and how often the topic is measured. `states` holds the topic's
+/// state under each rule, and each of these states stores both values.
 fn heard(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
     states.iter().map(|(_, state)| (state.heard_ms, state.interval_ms)).max().unwrap_or_default()
 }

@@ -65,13 +65,13 @@ pub enum Window {
 /// A comparison with a number or a word.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Test {
-    /// `> 80`
+    /// A comparison with a number, such as `> 80`.
     Number(Threshold),
-    /// `== unhealthy`, `!= true`
+    /// A comparison with a word, such as `== unhealthy` or `!= true`.
     Word {
         /// Whether the value must equal the word (`==`) or differ from it (`!=`).
         same: bool,
-        /// The word.
+        /// The text that the value is compared with.
         word: String,
     },
 }
@@ -144,7 +144,7 @@ impl Test {
     }
 }
 
-/// The error for a text that is not a valid test.
+/// The error for a text that is not a valid comparison, such as `> 80` or `== unhealthy`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is not a threshold: write a comparison (> >= < <= == !=) and a number, as in \"> 80\", or == or != and a word, as in \"== unhealthy\""
@@ -185,7 +185,8 @@ impl fmt::Display for Test {
 }
 
 impl Measured {
-    /// Returns the sample's value of the field, or `None` if the field is missing or has another type.
+    /// Returns the sample's value for the field that this condition tests. Returns `None` if the field is missing, or
+    /// if its type does not suit the test.
     #[must_use]
     pub fn see<'a>(&self, sample: &'a Sample) -> Option<Seen<'a>> {
         match &self.fire {
@@ -217,8 +218,8 @@ impl Growth {
             && value > last
         {
             if self.steps.len() == STEPS_MAX {
-                // The list is full, so the two oldest increases are merged. The sum gets the time of the later
-                // increase, so that no growth leaves the window too early.
+                // `steps`, the list of the counter's increases, is full, so the two oldest are merged. The sum gets the
+                // later of their times, so that no increase drops out of the time window too early.
                 let (_, by) = self.steps.remove(0);
                 self.steps[0].1 += by;
             }
@@ -265,7 +266,8 @@ struct Part {
 }
 
 impl Mean {
-    /// Adds a value and returns the mean of the last `window_ms`, if there were samples for all of this time.
+    /// Adds a value and returns the mean of the last `window_ms` milliseconds. Returns `None` until the samples cover
+    /// that much time.
     pub fn take(&mut self, at_ms: u64, value: f64, window_ms: u64) -> Option<f64> {
         if self.parts.is_empty() {
             self.began_ms = at_ms;

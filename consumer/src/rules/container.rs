@@ -2,8 +2,8 @@
 //!
 //! The topics of a container are `metrics/docker/{producer}/{container}/{metric}`, `info/docker/{producer}/{container}`
 //! and `events/docker/{producer}/{container}`. The topics of a machine's own samples contain no container name. A
-//! record under `info/docker/{producer}` says that people removed the machine. A consumer reports under
-//! `consumers/{id}` that it is watching.
+//! record under `info/docker/{producer}` says that people removed the machine. A consumer writes its own status to
+//! `consumers/{id}`.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ pub struct Container {
 /// The subject of a record about a container, machine or consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum About<'a> {
-    /// A sample of this metric of a container.
+    /// A sample of a container. The string is the name of the metric.
     Sample(Container, &'a str),
     /// A description of a container.
     Info(Container),
@@ -88,11 +88,10 @@ pub fn source(topic: &Topic) -> &str {
     }
 }
 
-/// Returns the prefix of the topics that may fall silent while `topic` still receives samples, or `None`
-/// if there are no such topics. For a container's topic `state`, the prefix covers the container's other
-/// metrics, because a stopped container reports only `state` and `restarts`. For a machine's topic
-/// `disk`, the prefix covers the machine's file systems, because an unmounted file system is no longer
-/// measured.
+/// Some topics may normally fall silent while `topic` still receives samples. Returns the common prefix of these
+/// topics, or `None` if there are none. For a container's topic `state`, the prefix covers the container's other
+/// metrics, because a stopped container reports only `state` and `restarts`. For a machine's topic `disk`, the prefix
+/// covers the machine's file systems, because an unmounted file system is no longer measured.
 #[must_use]
 pub fn parts(topic: &Topic) -> Option<String> {
     if let Some(about) = About::of(topic) {
@@ -146,8 +145,8 @@ impl Container {
         Topic::new(&to.topic_of(metric)).ok()
     }
 
-    /// Replaces the container name `before` in `pattern` with the name of `self`, and returns the new
-    /// pattern. Returns `None` if the pattern does not contain the name `before`.
+    /// Returns `pattern` with the container's old name (`before`) replaced by its current name (`self`). Returns `None`
+    /// if the pattern does not contain the old name.
     #[must_use]
     pub fn named_in(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
         const NAME_AT: usize = 3;

@@ -21,7 +21,7 @@ use super::values::{at_once, by_name, milliseconds, test};
 use super::{Channel, Mistakes, Rule, Rules, Severity};
 use crate::sample::VALUE;
 
-/// The keys of a rule.
+/// The keys that a rule may have in a rules file.
 pub const KEYS: [&str; 15] = [
     "name",
     "enabled",
@@ -193,7 +193,7 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         }
     }
 
-    /// Returns the name of a rule that is switched off. The table either defines the whole rule or only
+    /// Returns the name of a rule that is switched off. The rule's TOML table either defines the whole rule or only
     /// names a built-in rule.
     fn disabled(&mut self) -> Option<String> {
         let is_own = self.table.contains_key("match");
@@ -389,7 +389,8 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
 fn right_key(given: &str) -> String {
     let others: Vec<_> = OTHER_NAMES.iter().map(|(other, _)| *other).collect();
     let known = |name: &str| OTHER_NAMES.iter().find(|(other, _)| *other == name);
-    // The unknown key may be a misspelling of a key from another alerting system, so similar names match too.
+    // The user may have written a key of another alerting system, perhaps misspelled. So the unknown key is also
+    // compared with the keys that other systems use.
     let other = nearest(given, &others).filter(|_| nearest(given, &KEYS).is_none());
     match other.and_then(known) {
         Some((_, name)) => format!("it is called '{name}' here"),

@@ -1,7 +1,7 @@
 //! Reads rules from containers' labels: `aklight.alert.memory = "> 90 for 2m clear < 80"`.
 //!
 //! The name of a label says which aspect of its container the rule is about: a metric, `state`, `health`, `restarts` or
-//! `absent`. Its text is a small sentence:
+//! `absent`. The value of the label is a short sentence:
 //!
 //! ```text
 //! aklight.alert.memory              "> 90 for 2m clear < 80 repeat 30m"
@@ -15,10 +15,10 @@
 //! ```
 //!
 //! General rules are the rules that are not defined in labels. For its container, a label's rule replaces all general
-//! rules on the same aspect. A label with the text `off` disables the general rules on its aspect. The name of a
-//! label's rule is the label's name, with `label-` in place of `aklight.alert.` and with dots changed to hyphens. The
-//! labels `severity` and `notify` also apply to the general rules that stay in force, because a container may be
-//! important and have no limits of its own.
+//! rules on the same aspect. A label with the text `off` disables the general rules on its aspect. A label's rule is
+//! named after the label, with `label-` in place of `aklight.alert.` and with dots changed to hyphens. The labels
+//! `severity` and `notify` also apply to the general rules that stay in force, because a container may be important and
+//! have no limits of its own.
 //!
 //! This module does no I/O: it turns labels into rules, aspects and mistakes. An invalid label is reported with a
 //! suggested correction, and the general rules stay in force.
@@ -49,7 +49,7 @@ const FLAPPING_CLEAR_MS: u64 = 60_000;
 /// rules use the same window.
 const RESTARTS_WINDOW_MS: u64 = 600_000;
 
-/// The names that may follow `aklight.alert.` in a label that defines a rule, besides the names of metrics.
+/// A container label `aklight.alert.NAME` defines a rule. NAME is the name of a metric, or one of the following words.
 const STATE: &str = "state";
 const HEALTH: &str = "health";
 const RESTARTS: &str = "restarts";
@@ -59,7 +59,7 @@ const ABSENT: &str = "absent";
 const STATES: [&str; 7] =
     ["failed", "created", "running", "paused", "restarting", "exited", "dead"];
 
-/// The valid words of a `health` label.
+/// The health states that a container's `health` label may name.
 const HEALTHS: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 
 /// The rules and settings that a container's labels define.
@@ -68,7 +68,7 @@ pub struct Labelled {
     /// The rules that the labels define.
     pub rules: Vec<Rule>,
     /// The aspects of the container, such as `memory`, that have a label of their own. Such a label defines a rule or
-    /// says `off`. Rules that are not defined in labels do not judge these aspects.
+    /// says `off`. For these aspects, the label replaces all rules from other sources, such as the rules file.
     pub own: BTreeSet<String>,
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,
@@ -183,8 +183,8 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
     let wrong = |mistake: String| format!("'{text}': {mistake}");
     let (condition, repeat_ms) = match aspect {
         ABSENT => {
-            // A topic that never had samples is not judged. So the rule watches the topic `state`, which has samples
-            // for every container, even for one that is not running.
+            // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
+            // container's `state` topic, which gets samples even if the container is not running.
             let sentence = Sentence::read(&format!("for {text}")).map_err(wrong)?;
             (sentence.absent("\"30s\"").map_err(wrong)?, sentence.repeat_ms)
         }
@@ -215,8 +215,8 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
     Ok(Some(Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }))
 }
 
-/// Returns the condition that a `state` or `health` label defines. `sentence` is the parsed text of the label, such
-/// as `unhealthy for 1m`. It provides the word to compare with, and the durations.
+/// Returns the condition that a `state` or `health` label defines. `sentence` is the parsed text of the label, such as
+/// `unhealthy for 1m`. In this example, the alert fires when the container has been `unhealthy` for one minute.
 fn worded(aspect: &str, sentence: &Sentence) -> Result<Condition, String> {
     let example = if aspect == STATE { "\"failed\"" } else { "\"unhealthy for 1m\"" };
     let Some(word) = &sentence.word else {

@@ -11,11 +11,11 @@
 //! `fire`, `for` and `clear` are keys of the rule. While neither `fire` nor `clear` holds, an alert goes on
 //! (hysteresis). A rule with the key `absent` fires when samples are missing, and the next sample ends its alert.
 //!
-//! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return
-//! the new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for
-//! that time. If the rule fires again soon afterwards, `clear` must next hold for twice the time between the two
-//! alerts. So if a problem returns every hour, the second alert keeps firing between the failures, and people are not
-//! notified every hour.
+//! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
+//! new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for that
+//! time. If the rule fires again soon afterwards, the second alert is harder to end: `clear` must hold for twice the
+//! time between the two alerts. So if a problem returns every hour, the second alert keeps firing between the failures,
+//! and people are not notified every hour.
 //!
 //! # Whose clock
 //!
@@ -26,9 +26,9 @@
 //! clock.
 //!
 //! A source marks a sample as late if it could not send the sample when it was measured. A late sample changes the
-//! state, but causes no message to people, only a line on the console. The field `told` stores whether the last
-//! message to people said that the rule is firing. If late samples have made that message out of date, the next
-//! sample that arrives on time causes a new message.
+//! state, but causes no message to people, only a line on the console. The field `told` stores whether the last message
+//! to people said that the rule is firing. If late samples have changed the state since that message, the next sample
+//! that arrives on time causes a new message.
 //!
 //! # How often a source measures
 //!
@@ -52,25 +52,25 @@ pub use state::{Phase, TopicState};
 /// clock of the measuring machine was set back.
 const DISORDER_MS_MAX: u64 = 5_000;
 
-/// If a rule fires again within this time after its alert ended, the new alert is treated as a
-/// recurrence of the same problem. The time is in milliseconds.
+/// If a rule fires again within this many milliseconds after its alert ended, the new alert is treated as a recurrence
+/// of the same problem.
 const WELL_MS_MAX: u64 = 12 * 3_600_000;
 
-/// How long reminders continue after the last sample. For this time, the consumer assumes that the value
-/// is still beyond its limit.
+/// How long reminders of a firing alert continue after its topic's last sample. During this time, the consumer assumes
+/// that the value is still beyond its limit.
 const KNOWN_MS_MAX: u64 = 120_000;
 
-/// The kind of a change.
+/// The way in which the state of an alert has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// ok → pending.
+    /// ok → pending: the condition has begun to hold, but not yet for long enough to fire.
     Pending,
     /// pending → ok: the condition did not hold for long enough.
     Lapsed,
-    /// ok or pending → firing.
+    /// ok or pending → firing: the alert begins to fire.
     Fired,
-    /// Still firing.
+    /// The alert is still firing, and a reminder is due.
     Reminder,
     /// firing → ok.
     Resolved,
@@ -81,13 +81,13 @@ pub enum Kind {
 pub enum Audience {
     /// Every channel of the rule.
     Everyone,
-    /// Only the console, which wakes nobody.
+    /// Only the console. No message is sent to people.
     Quiet,
     /// Every channel of the rule except the console, which has already shown the change.
     Telephone,
 }
 
-/// A change of the state, or a reminder that it is unchanged.
+/// A change of an alert's state, or a reminder that the alert is still firing.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Change {
     /// The kind of the change.
@@ -98,8 +98,8 @@ pub struct Change {
     pub value: f64,
     /// When the problem began, by the consumer's clock, if that is known.
     pub since_ms: Option<u64>,
-    /// When the change happened, normally by the consumer's clock. But if the sample was judged with a
-    /// delay, the time is by the measuring machine's clock.
+    /// When the change happened, normally by the consumer's clock. If the consumer processed the sample with a delay,
+    /// the clock of the machine that measured the sample is used instead.
     pub at_ms: u64,
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
@@ -130,7 +130,8 @@ impl<'a> Reading<'a> {
     /// rule compares. For example, the disk samples of a container have no field for the fill level.
     #[must_use]
     pub fn of(rule: &Rule, sample: &'a Sample, now_ms: u64) -> Option<Self> {
-        // The limit ensures that adding a duration cannot overflow, whatever the payload contains.
+        // The timestamp comes from the payload and may have any value. It is capped so that adding a duration cannot
+        // overflow.
         let at_ms = sample.at_ms.unwrap_or(now_ms).min(u64::MAX / 4);
         let (value, seen) = match &rule.condition {
             Condition::Absent { .. } => (sample.value, None),
@@ -144,7 +145,8 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// Judges a sample by a rule. Returns the new state of the topic, and the change that people may be told of.
+/// Evaluates a rule for one sample. Returns the new state of the topic, and the change of the alert (such as fired or
+/// resolved), if there is one.
 #[must_use]
 pub fn on_sample(
     rule: &Rule,
@@ -155,7 +157,8 @@ pub fn on_sample(
     let Reading { at_ms, late, waited, interval_ms, value, seen } = reading;
     let elapsed_ms = now_ms.saturating_sub(before.heard_ms);
     let mut after = TopicState { heard_ms: now_ms, interval_ms, missed: 0, ..before.clone() };
-    // The time of the change, as messages to people show it.
+    // `told_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
+    // (`waited`), it is the time of the measurement instead of the current time.
     let told_ms = if waited { at_ms.min(now_ms) } else { now_ms };
     let (kind, began_ms) = match (&rule.condition, seen) {
         (Condition::Measured(measured), Some(mut seen)) => {
@@ -251,13 +254,13 @@ pub fn on_tick(
             if !before.is_silent(*after_ms, now_ms, watching_since_ms) {
                 return quiet();
             }
-            // Samples are missing, so the rule fires. People are notified, unless they were never notified that this
-            // rule's previous alert had ended. In that case they already believe that the rule is firing.
+            // Samples are missing, so the rule fires. If `before.told` is set, the last notification already said that
+            // the rule is firing, so people get no new one.
             let audience = if before.told { Audience::Quiet } else { Audience::Everyone };
             (Kind::Fired, audience, before.heard_ms)
         }
-        // The message about this alert was held back, for example by a mute. The message is sent now, because
-        // the topic is silent, so no sample will trigger it later.
+        // People were not `told` of this alert, for example because it was muted. Normally the next sample would
+        // trigger the notification. But this topic receives no samples, so the notification is triggered here.
         (Condition::Absent { .. }, Phase::Firing { since_ms, .. }) if !before.told => {
             (Kind::Fired, Audience::Telephone, since_ms)
         }
@@ -268,8 +271,8 @@ pub fn on_tick(
                 || silent_ms <= before.silence_ms(KNOWN_MS_MAX);
             let due = rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(said_ms) >= repeat);
             let audience = match (known, due) {
-                // If people were never notified of the alert, they get no reminder of it. They are notified of the
-                // alert when the next sample arrives on time.
+                // A reminder is due, but people were never `told` of the alert, so only the console shows the reminder.
+                // People are notified of the alert when the next sample arrives without delay.
                 (true, true) if !before.told => Audience::Quiet,
                 (true, true) => Audience::Everyone,
                 (true, false) if before.reminder_owed => Audience::Telephone,
@@ -281,8 +284,8 @@ pub fn on_tick(
     };
     let mut after = TopicState { reminder_owed: false, ..before.clone() };
     let said_ms = match (kind, audience, before.phase) {
-        // If a reminder is sent late, for example after a mute, the next reminder still keeps its original
-        // schedule.
+        // `Audience::Telephone` here means that the reminder is sent late, for example after a mute. It must not
+        // postpone the next reminder, which is timed from `said_ms`.
         (Kind::Reminder, Audience::Telephone, Phase::Firing { said_ms, .. }) => said_ms,
         _ => now_ms,
     };
@@ -304,7 +307,8 @@ pub fn on_tick(
     (after, Some(change))
 }
 
-/// The condition and the times that are needed to judge one sample under a rule that compares numbers or words.
+/// The inputs for checking one sample against a rule: the rule's condition, and several times. Used for rules that
+/// compare numbers or words.
 struct Run<'a> {
     at_ms: u64,
     now_ms: u64,
@@ -378,8 +382,8 @@ fn hear(
     match kind {
         Some(kind @ (Kind::Pending | Kind::Lapsed)) => Some((kind, Audience::Quiet)),
         Some(kind) if late => Some((kind, Audience::Quiet)),
-        // People are not notified, because they already assume the new state. Either an alert ends whose
-        // beginning was never reported to them, or an alert fires again whose end was never reported to them.
+        // People are not notified, because they already assume the new state. Either the alert ends and they were never
+        // told that it fired, or it fires again and they were never told that it had ended.
         Some(kind) if firing == before.told => Some((kind, Audience::Quiet)),
         Some(kind) => {
             after.told = firing;

@@ -59,7 +59,7 @@ impl<'a> Gathered<'a> {
         self.before(at).matches('\n').count() + 1
     }
 
-    /// Returns all mistakes as an error, or `value` if there are none.
+    /// Returns the mistakes found in the rules file as an error, or `value` if there are none.
     pub(super) fn finish<T>(mut self, file: &Path, value: T) -> Result<T, Mistakes> {
         if self.found.is_empty() {
             return Ok(value);
@@ -97,7 +97,8 @@ pub(super) fn instead(given: &str, known: &[&str]) -> String {
         letters.sort_unstable();
         letters
     };
-    // Swapped letters are a single typing mistake, although they count as two edits.
+    // A known name with the same letters in another order is preferred. Swapping two letters is a single typing
+    // mistake, but `nearest` counts it as two edits.
     let swapped = known.iter().copied().find(|name| letters(name) == letters(given));
     match swapped.or_else(|| nearest(&given.to_lowercase(), known)) {
         Some(name) => format!("did you mean '{name}'?"),

@@ -120,7 +120,7 @@ impl Channel {
 pub struct Rule {
     /// The name of the rule. It contains no slash and no wildcard, because it is part of topics.
     pub name: String,
-    /// The pattern of the topics that the rule judges.
+    /// The pattern of the topics that the rule applies to.
     pub pattern: Pattern,
     /// The condition under which the rule fires.
     pub condition: Condition,
@@ -130,9 +130,9 @@ pub struct Rule {
     pub severity: Severity,
     /// The channels that are notified. `None` means the default: the console and all channels that are set up.
     pub notify: Option<Vec<Channel>>,
-    /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or
-    /// permanently. The consumer uses the first channel in this list that is configured and is not also a
-    /// regular channel of the rule. If there is no such channel, the consumer uses the console.
+    /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or permanently.
+    /// The consumer skips the channels in this list that are not configured or that are also in `notify`, and uses the
+    /// first remaining one. If none remains, it uses the console.
     pub fallback: Vec<Channel>,
 }
 

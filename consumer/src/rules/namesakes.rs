@@ -46,8 +46,8 @@ struct Name {
 }
 
 impl Namesakes {
-    /// Returns the sample with an additional field: the number of other producers that send under the same name.
-    /// Returns `None` if that number is not known.
+    /// Returns the sample with an additional field: the number of other producers that use the same producer name as
+    /// the sample's sender. Returns `None` if that number is not known.
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
         // A sample that is marked `late` may have been buffered on disk by an earlier process of the producer. So it
         // does not prove that the process that measured it is still running.
@@ -84,9 +84,9 @@ impl Namesakes {
 mod tests {
     use super::*;
 
-    /// Feeds one sample to the counter for each letter of `instances`. Equal letters stand for samples of
-    /// the same process. For each sample, returns the number of other producers that were counted under the
-    /// same name. Also checks that the result does not depend on the sampling interval.
+    /// Passes one sample to `Namesakes` for each letter of `instances`. The letter identifies the producer process that
+    /// sent the sample. For each sample, returns how many other processes were found to use the same producer name.
+    /// Also checks that the result does not depend on the sampling interval.
     fn counted(instances: &str) -> Vec<Option<f64>> {
         let seldom = counted_every(300_000, instances);
         assert_eq!(seldom, counted_every(10_000, instances));

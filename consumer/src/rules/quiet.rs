@@ -1,8 +1,8 @@
 //! Quiet hours: a daily period, in a given time zone, during which messages about alerts are held back.
 //!
-//! This module does no I/O. When the quiet hours end, an alert that was held back is sent if it is still
-//! true (see `engine::people`). The period may include midnight, and follows the zone's changes to and
-//! from summer time.
+//! This module does no I/O. When the quiet hours end, a message that was held back is sent if what it reports is still
+//! true (see `engine::people`). The quiet hours may span midnight, and follow the zone's changes to and from summer
+//! time.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, Time};
@@ -17,7 +17,7 @@ pub struct Quiet {
     pub from: Time,
     /// The time of day at which the quiet hours end.
     pub to: Time,
-    /// The time zone of both times.
+    /// The time zone of `from` and `to`.
     pub zone: TimeZone,
     /// The severities of the alerts that are sent even during quiet hours.
     pub except: Vec<Severity>,

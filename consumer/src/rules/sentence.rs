@@ -1,7 +1,8 @@
-//! Parses a rule that is written as a sentence, as in a label: `> 90 for 2m clear < 80 repeat 30m`.
+//! Parses a rule that is written as a sentence, as in a container's label: `> 90 for 2m clear < 80 repeat 30m`.
 //!
-//! A sentence begins with a comparison or a word. After that come the keywords `for`, `clear`, `in` and `repeat`, in
-//! any order, each with its value. The result is the parts of the sentence, or one mistake.
+//! A sentence begins with a comparison, or with a word such as `unhealthy`. After that come the keywords `for`,
+//! `clear`, `in` and `repeat`, in any order, each with its value. The parser returns the parts of the sentence, or the
+//! first mistake that it finds.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +19,9 @@ const SIGNS: &[char] = &['<', '>', '=', '!'];
 /// The parts of a rule that is written as a sentence, such as `> 90 for 2m`.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Sentence {
-    /// The comparison at the beginning of the sentence.
+    /// The comparison with which the rule's text begins, such as `> 90` in `> 90 for 2m`.
     pub fire: Option<Test>,
-    /// The word at the beginning of the sentence, if there is no comparison.
+    /// The rule's first word, if the rule does not begin with a comparison: `unhealthy` in `unhealthy for 1m`.
     pub word: Option<String>,
     pub clear: Option<Test>,
     pub for_ms: u64,
@@ -79,7 +80,8 @@ impl Sentence {
         Ok(Measured { field, fire, clear, for_ms, clear_for_ms, window })
     }
 
-    /// Converts the rule that is written as a sentence to a condition that fires when samples are missing.
+    /// Converts this sentence (the parsed text of a rule) to a condition that fires when samples are missing. `example`
+    /// is shown in the error message.
     pub(super) fn absent(&self, example: &str) -> Result<Condition, String> {
         match self {
             Self { for_ms: after_ms @ 1.., clear: None, window_ms: None, .. } => {

@@ -33,7 +33,7 @@ pub(super) fn by_name<T: Copy>(known: &[(&str, T)], what: &str, given: &str) -> 
     })
 }
 
-/// Returns an error message if a condition could fire and clear at the same time.
+/// Returns an error message if one value could meet both the test that fires an alert and the test that ends it.
 pub(super) fn at_once(fire: &Test, clear: &Test) -> Option<String> {
     if !fire.is_kin(clear) {
         return Some(format!(

@@ -4,7 +4,7 @@ use aklight_common::clock::SharedClock;
 
 use crate::engine::CLOCK_SET_MS_MIN;
 
-/// The last readings of both clocks.
+/// The last readings of the wall clock and the monotonic clock.
 pub(super) struct Moments {
     clock: SharedClock,
     wall_ms: u64,
@@ -17,8 +17,8 @@ impl Moments {
         Self { clock, wall_ms, monotonic_ms }
     }
 
-    /// Returns the time of day in Unix milliseconds. If the clock was changed since the last call, also
-    /// returns the size of the change in milliseconds.
+    /// Returns the wall-clock time in Unix milliseconds. If the clock was changed since the last call, also returns the
+    /// size of the change in milliseconds.
     pub(super) fn now(&mut self) -> (u64, Option<i64>) {
         let (wall_ms, monotonic_ms) = (self.clock.wall_ms(), self.clock.monotonic_ms());
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);

@@ -1,6 +1,6 @@
-//! Decides when this consumer may judge records. There are two conditions. First, the consumer must be
-//! the active one among the consumers with the same id. Second, its queue of records to be stored at a
-//! broker must not be full.
+//! Decides when this consumer may check records against its alert rules. There are two conditions. First, the consumer
+//! must be the active one among the consumers with the same id. Second, its queue of records to be stored at a broker
+//! must not be full.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub(super) struct Turn {
     pub(super) turns: watch::Receiver<Turns>,
     pub(super) stop: oneshot::Sender<()>,
     pub(super) keeper: JoinHandle<()>,
-    /// Sends the task a description of what this consumer watches. The task includes the description in the
-    /// records that renew the lease.
+    /// Passes a summary of what this consumer watches to the task that renews the lease. The task writes the summary
+    /// into each renewal record.
     pub(super) says: watch::Sender<Watching>,
 }
 
@@ -43,7 +43,7 @@ impl Shell {
         }
     }
 
-    /// Whether this consumer may judge records now.
+    /// Whether this consumer may check records against the rules now.
     pub(super) fn holds(&self) -> bool {
         self.has_turn() && !self.engine.is_full()
     }
@@ -55,9 +55,9 @@ impl Shell {
         }
     }
 
-    /// Updates the description of what this consumer watches, which is part of its records under `consumers/{id}`. If
-    /// the mutes or the rules from the web page have changed, such a record is sent at once. Other changes wait for the
-    /// next regular record. A summary is also written to the log.
+    /// Updates the description of what this consumer watches. The consumer regularly sends this description in a record
+    /// under `consumers/{id}`. If the mutes or the rules added on the web page have changed, it sends a record at once.
+    /// A summary is also written to the log.
     pub(super) fn say_what_is_watched(&mut self) {
         let now = self.engine.watching();
         let runs_for = self.runs_for();
@@ -134,9 +134,9 @@ impl Shell {
             );
         }
         match turns {
-            // No broker has said yet which consumer is active. The waiting messages are sent anyway, because they
-            // may be urgent. Another consumer that cannot reach a broker either is no longer active, because its
-            // lease has expired by now.
+            // No broker has said yet which consumer of this name is active. `begin` sends the pending alert messages
+            // anyway, because they may be urgent. If the active consumer cannot reach the brokers either, it could not
+            // renew its lease. After `TAKEN_OVER_AFTER`, that lease has expired, so the two do not both send.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
                 self.engine.begin(now_ms);
@@ -159,8 +159,8 @@ impl Shell {
         }
         let holds = self.holds();
         if holds != std::mem::replace(&mut self.holding, holds) && working {
-            // While this consumer processes no records, samples may arrive without being seen. So when processing
-            // resumes, the silence of each topic is counted only from that moment.
+            // While `holds` is false, this consumer processes no records, so samples may arrive unseen. Rules about
+            // missing samples therefore count only the time since processing resumed (`watching`).
             let watching = (holds && self.connected).then(|| self.now_ms());
             self.engine.watch(watching);
             if holds {

@@ -69,9 +69,8 @@ pub struct Log {
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
 /// The key `consumers/c1` maps to this partition.
 const TURNS: PartitionId = PartitionId(1);
-/// The fake broker refuses a sequence number as too old if it is further than this below the
-/// producer's highest sequence number. A real broker works differently: it remembers 8,192 sequence
-/// numbers (PROTOCOL.md).
+/// The fake broker refuses a sequence number as too old if the producer's highest sequence number exceeds it by more
+/// than this value. A real broker works differently: it remembers 8,192 sequence numbers (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
 impl Log {
@@ -405,7 +404,7 @@ impl Consumer {
     /// Waits until the process ends. Returns its exit status, its output and its log.
     pub fn ended(mut self) -> (ExitStatus, Vec<String>, String) {
         let status = self.child.wait().expect("waited for");
-        // The threads that read the streams hold references to the lines until the streams end.
+        // Wait until stdout and stderr are read to the end. Each reading thread then drops its `Arc`.
         let deadline = Instant::now() + LONG;
         while Arc::strong_count(&self.out) > 1 || Arc::strong_count(&self.err) > 1 {
             assert!(Instant::now() < deadline, "the streams stay open");

@@ -1,7 +1,7 @@
 //! Compresses a segment, and turns a compressed segment back into one that can be written to.
 //!
-//! Both write the new file next to the old one, sync it and then rename it. The rename is the only change to the log.
-//! So a crash leaves either the old file or the new one, and both hold the same batches.
+//! Both operations write the new file next to the old one, sync it and then rename it. The rename is the only change to
+//! the log. So a crash leaves either the old file or the new one, and both hold the same batches.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -60,10 +60,9 @@ fn discard(disk: &dyn Disk, beside: &Path) {
     let _ = disk.remove(beside);
 }
 
-/// Writes a compressed copy of a segment into the segment's folder, and syncs the copy. If compression
-/// saves too little, returns `None` and leaves no file. `now_us` makes the file's name unique. This is
-/// needed because a broker can restart within its process while an earlier compression is still running
-/// in the same folder.
+/// Writes a compressed copy of a segment into the segment's folder, and syncs the copy. If compression saves too
+/// little, returns `None` and leaves no file. `now_us` makes the file's name unique, because an earlier compression may
+/// still be writing to the same folder. That can happen after a broker has restarted without ending its process.
 pub(crate) fn compress_beside(
     disk: &dyn Disk,
     path: &Path,
@@ -176,7 +175,8 @@ struct Block {
 }
 
 impl Block {
-    /// Returns a block as it is stored, with its header.
+    /// Reads block `number` from `source`, and returns it in the format of the compressed file, with the block's
+    /// header.
     fn encode(&mut self, source: &dyn DiskFile, head: Head, number: u64) -> io::Result<&[u8]> {
         let at = number * BLOCK_BYTES as u64;
         let len =
@@ -193,7 +193,8 @@ impl Block {
             len
         };
         for (field, value) in place.chunks_mut(4).zip([number, len as u64, stored as u64]) {
-            // All three values are below 2³², because `Head::of` limits the number of blocks.
+            // Each value fits into a `u32`: `Head::of` limits the block's `number`, and the two lengths are at most
+            // `BLOCK_BYTES`.
             field.copy_from_slice(&(value as u32).to_le_bytes());
         }
         Ok(&self.stored[..BLOCK_HEAD_BYTES + stored])

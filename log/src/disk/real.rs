@@ -158,8 +158,7 @@ mod tests {
         }
         let page = |at: Option<u64>| at.map(|at| at / 4096);
         assert_eq!(page(file.data_from(0).expect("told")), Some(0));
-        // A file system that does not support holes (sparse files) returns the position that was
-        // passed in.
+        // On a file system without sparse files, `data_from` returns the position that was passed in.
         let behind = file.data_from(MIB).expect("told");
         assert!(behind.is_none_or(|at| at == MIB), "{behind:?}");
         file.write_at(&[IoSlice::new(b"x")], 3 * MIB).expect("written");

@@ -1,4 +1,5 @@
-//! A part of a large batch in the index: enough information to read and check the part alone.
+//! The index's description of one part of a large batch. It is enough to read and check that part without the rest of
+//! the batch.
 
 use std::ops::Range;
 
@@ -19,7 +20,8 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Describes the part of a batch's body in the range `within`. The body is at `body_at` in its segment.
+    /// Creates a `Part` for the byte range `within` of a batch's body. `body_at` is the position of the body in the
+    /// segment.
     pub(super) fn of(batch: &Batch, body_at: u64, within: Range<usize>, records: u32) -> Self {
         let at = body_at + within.start as u64;
         let bytes = batch.body.get(within).unwrap_or_default();
@@ -37,8 +39,8 @@ impl Part {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. Returns `None` if the numbers are invalid, and `Some(None)` if the block
-    /// holds whole batches.
+    /// Reads what [`Self::encode`] wrote. Returns `None` if the input is invalid. Returns `Some(None)` if the index
+    /// block holds whole batches, and not a part of one.
     #[expect(clippy::option_option, reason = "nonsense, or no part")]
     pub(super) fn decode(block_at: u64, numbers: &mut Varints<'_>) -> Option<Option<Self>> {
         let mut number = || numbers.next();

@@ -26,12 +26,13 @@ pub(super) enum Topics {
     Stored(Stored),
 }
 
-/// The number of a topic's records, and the blocks that hold them.
+/// The index data of one topic: how many records it has, and which blocks of the segment hold them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Postings<'a> {
     pub(super) records: u64,
     last_block: usize,
-    /// The numbers of the blocks in ascending order, as varints: the first one, then the differences.
+    /// The block numbers in ascending order, as varints. Each number after the first is stored as the difference from
+    /// the previous one.
     steps: &'a [u8],
 }
 
@@ -64,11 +65,11 @@ impl Topics {
         Self::Table(Table::default())
     }
 
-    /// Counts `records` more records for `topic`, and notes that they are in the block `block`. This must be
-    /// the last block of the segment.
+    /// Adds `records` to the record count of `topic`, and notes that the topic occurs in `block`. `block` must be the
+    /// segment's last block.
     ///
-    /// A topic's name is checked for valid UTF-8 only when it first occurs. An invalid name counts as the
-    /// unknown topic, whose name is empty.
+    /// A topic's name is checked for valid UTF-8 only when it first occurs. Records with an invalid name are counted
+    /// under the placeholder `UNKNOWN_TOPIC`.
     pub(super) fn count(&mut self, topic: &[u8], block: usize, records: u64) {
         match self {
             Self::Table(table) => table.count(topic, block, records),
@@ -80,7 +81,7 @@ impl Topics {
         }
     }
 
-    /// Returns the records and blocks of one topic.
+    /// Returns how many records a topic has, and which blocks hold them.
     pub(super) fn get(&self, topic: &str) -> Option<Postings<'_>> {
         match self {
             Self::Table(table) => table.0.get(topic.as_bytes()).map(Growing::postings),
@@ -140,7 +141,7 @@ impl Topics {
     }
 }
 
-/// Returns a topic's name as text. A name that is not valid UTF-8 becomes the unknown topic.
+/// Returns a topic's name as text. A name that is not valid UTF-8 is replaced by the placeholder `UNKNOWN_TOPIC`.
 fn text(name: &[u8]) -> &str {
     std::str::from_utf8(name).unwrap_or(UNKNOWN_TOPIC)
 }
@@ -191,7 +192,7 @@ impl Stored {
 }
 
 impl<'a> Postings<'a> {
-    /// Returns the first block of the topic that is not before `block`.
+    /// Returns the first block at or after `block` that contains the topic.
     pub(super) fn first_from(self, block: usize) -> Option<usize> {
         if self.last_block < block {
             return None;
@@ -199,7 +200,7 @@ impl<'a> Postings<'a> {
         self.blocks().find(|at| *at >= block)
     }
 
-    /// The blocks of the topic.
+    /// Returns the positions, in the segment's list of blocks, of the blocks that hold records of the topic.
     pub(super) fn blocks(self) -> impl Iterator<Item = usize> + use<'a> {
         let mut steps = Varints::new(self.steps);
         let steps = std::iter::from_fn(move || steps.next());

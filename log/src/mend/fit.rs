@@ -1,4 +1,5 @@
-//! Checks whether entries from another broker fit into a hole of this log, and finds where they go.
+//! Checks whether entries from another broker fit into a hole (a range of lost entries) of this log, and finds where
+//! they go.
 //!
 //! This uses Raft's log matching rule: if two logs hold an entry of the same index and term, they are the same up to
 //! that entry. The given entries are committed, so the log must hold them. They begin with the entry before the hole.
@@ -20,17 +21,18 @@ use crate::segment::Segment;
 
 /// Entries from another broker that fill a hole of this log, and the position of the hole.
 pub(super) struct Fit<'a> {
-    /// The damage that the entries replace.
+    /// The damaged range of this log. The entries in `run` replace this range.
     pub damage: Damage,
     pub run: &'a [Batch],
-    /// Whether the log ends after the inserted entries, because its own later entries do not continue them.
+    /// Whether the repaired log ends with the inserted entries. This is the case if the log's own entries after the
+    /// hole are not a continuation of the inserted ones.
     pub ends: bool,
-    /// The first entry of this log that the given entries replace, if any.
+    /// The index of the first existing entry that the inserted entries (`run`) replace, if they replace any.
     pub replaces: Option<RaftIndex>,
 }
 
-/// Finds where consecutive entries from another broker go in this log. Entries before `committed` are the same in every
-/// log.
+/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries before the
+/// index `committed` must be the same on all brokers.
 pub(super) fn fit<'a>(
     found: &Recovered,
     hole: &Hole,
@@ -51,8 +53,9 @@ pub(super) fn fit<'a>(
         if header.index < committed {
             return no(header, "the log has another entry there, which is committed".to_owned());
         }
-        // The two logs differ at this entry. So the given entries must also include the entry before it, unless
-        // all earlier entries are committed or the log begins with this entry.
+        // This log and the other broker's log differ at this entry. If it is the first entry that the caller supplied
+        // (`place == 0`), the logs may differ earlier too, so the error `Differs` asks the caller for earlier entries.
+        // The logs cannot differ earlier if all earlier entries are committed, or if this log begins with this entry.
         if place == 0 && header.index > committed.max(first_index(found)) {
             return Err(MendError::Differs(header.index));
         }
@@ -95,9 +98,9 @@ pub(super) fn fit<'a>(
             let differs = behind.first().is_some_and(|b| !is_same(&own.header, &b.header));
             differs || end != resume || last.term > own.header.term
         }
-        // The log's own entry after the hole cannot be read, because another hole follows or the log ends. Only
-        // its first offset, `resume`, is known. So that entry can follow the given entries only if they end
-        // exactly at `resume`.
+        // This log has no entry to compare after the hole (the range of lost entries), because another hole follows or
+        // the log ends. Only `resume`, the first offset after the hole, is known. So the only possible check is that
+        // the entries that fill the hole end exactly at `resume`.
         None => end != resume,
     };
     if !differs {
@@ -110,7 +113,8 @@ pub(super) fn fit<'a>(
     Ok(vec![Fit { damage, run: fills, ends: true, replaces: Some(resume_index) }])
 }
 
-/// Describes the repair of a hole in which no entry is missing: only its damaged bytes are removed.
+/// Returns the repair for a damaged range (hole) in which no entry is missing. This repair only removes the damaged
+/// bytes.
 pub(super) fn nothing_in<'a>(hole: &Hole) -> Fit<'a> {
     Fit { damage: hole.damage.clone(), run: &[], ends: false, replaces: None }
 }

@@ -7,7 +7,7 @@ use crate::report::{Damage, LostEnd};
 
 /// A range of entries that the log lacks. The field `lost` is set if the range is at the end of the log.
 pub(super) struct Hole {
-    /// The whole hole, described as one damaged range. The segment and the position are those of its first part.
+    /// All missing entries of this hole, as one damaged range. Its `segment` and `position` say where the hole begins.
     pub damage: Damage,
     pub lost: Option<LostEnd>,
     /// The damaged ranges that make up the hole. Usually there is one. There are several if both the end of
@@ -16,7 +16,8 @@ pub(super) struct Hole {
     pub parts: Vec<Damage>,
 }
 
-/// Returns the holes of a log, in order. Damage to entries that were purged since does not count.
+/// Returns the ranges of missing entries (holes) in a log, in order. Damaged entries that have been purged in the
+/// meantime are left out.
 pub(super) fn holes_of(found: &Recovered) -> Vec<Hole> {
     let mut damaged = found.report.damaged.clone();
     if let Some(purged) = found.purged {
@@ -38,7 +39,7 @@ pub(super) fn holes_of(found: &Recovered) -> Vec<Hole> {
     holes
 }
 
-/// Returns the first entry that a log has, or should have.
+/// Returns the index at which a log begins, even if the entry at that index is missing.
 pub(super) fn first_index(found: &Recovered) -> RaftIndex {
     found.purged.map_or(RaftIndex(0), |point| point.index.next())
 }
@@ -49,14 +50,14 @@ fn is_no_entry(damage: &Damage) -> bool {
 }
 
 impl Hole {
-    /// Whether no entry is missing in the hole.
+    /// Whether the hole is only a range of damaged bytes, with no entry lost.
     pub(super) fn lacks_nothing(&self) -> bool {
         self.lost.is_none() && is_no_entry(&self.damage)
     }
 
-    /// Whether `next` is another part of this hole. Two conditions must hold: `next` begins where the hole
-    /// ends, and the hole covers some offsets but no entry indexes. The field `parts` explains why there are
-    /// such holes.
+    /// Whether the damage `next` continues this hole (a missing range of the log). It does if `next` begins where the
+    /// hole ends, and the hole spans some offsets but no Raft indexes. Recovery reports such a hole when it cannot tell
+    /// at which index the next segment began (see the field `parts`).
     fn goes_on_in(&self, next: &Damage) -> bool {
         let Damage { from, resume, from_index, resume_index, .. } = self.damage;
         from_index == resume_index

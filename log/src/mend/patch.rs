@@ -1,4 +1,4 @@
-//! Writes a new version of a segment file, with entries where it had a hole.
+//! Writes a repaired copy of a segment file. Entries from another broker take the place of the missing ones.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -17,19 +17,21 @@ use super::fit::Fit;
 /// Entries from another broker, and the segment file and the position where they go.
 pub(super) struct Insert<'a> {
     pub path: PathBuf,
-    /// The position in the old file.
+    /// The byte position at which the entries are inserted. It refers to the segment file before the repair (the old
+    /// file).
     pub position: u64,
     /// The number of bytes of the old file that the entries replace.
     bytes: u64,
     run: &'a [Batch],
-    /// Whether the new file ends with the inserted entries.
+    /// Whether the inserted entries are the last ones in the repaired file.
     ends: bool,
-    /// The old file, and the length of its batches in bytes; `None` if the file is new.
+    /// The segment file before the repair, and the total size of its batches in bytes. `None` if the entries go into a
+    /// new segment.
     source: Option<(Arc<dyn DiskFile>, u64)>,
 }
 
 impl<'a> Insert<'a> {
-    /// Describes entries that replace damage in a segment.
+    /// Creates an insertion that replaces a damaged range of `segment` with the entries of `fit`.
     pub(super) fn within(segment: &Segment, fit: &'a Fit<'_>) -> Self {
         Self {
             path: segment.path.clone(),
@@ -45,20 +47,21 @@ impl<'a> Insert<'a> {
         self.run.first().map(|batch| batch.header.index)
     }
 
-    /// Describes entries that get a segment of their own.
+    /// Creates an `Insert` that writes the restored entries into a new segment file, instead of into an existing one.
     pub(super) fn alone(dir: &Path, name: SegmentName, fit: &'a Fit<'_>) -> Self {
         let Fit { run, ends, .. } = *fit;
         Self { path: dir.join(name.file()), position: 0, bytes: 0, run, ends, source: None }
     }
 }
 
-/// A new file that has not yet replaced the old one.
+/// A repaired segment file that is written, but not yet renamed to its final name.
 pub(super) struct Written {
     pub path: PathBuf,
     pub beside: PathBuf,
 }
 
-/// Writes and syncs a new version of one file, with all entries that go into it. `inserts` is sorted by position.
+/// Writes and syncs a repaired copy of the segment file `path`, with the entries of `inserts` added. `inserts` is
+/// sorted by position.
 pub(super) fn write_beside(
     disk: &dyn Disk,
     path: &Path,
@@ -90,7 +93,7 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Copies bytes unchanged, including other damage.
+    /// Copies a range of `source` unchanged, even if the range contains damaged bytes.
     fn range(&mut self, source: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
         let mut at = from;
         while at < to {
@@ -105,7 +108,8 @@ impl Copy<'_> {
 
     fn batches(&mut self, run: &[Batch]) -> io::Result<()> {
         for Batch { header, body } in run {
-            // `unsynced` is 0, because the whole file is synced before it becomes part of the log.
+            // A header records how many bytes before its batch were not yet synced. Here that is 0, because the whole
+            // file is synced before it becomes part of the log.
             let head = encode_header(header, 0, body);
             let len = head.len() + body.len();
             self.put(&mut [IoSlice::new(&head), IoSlice::new(body)], len)?;

@@ -20,19 +20,20 @@ use crate::segment::{Inside, Segment, SegmentName};
 pub(super) struct End {
     next: Next,
     last: Option<(Term, RaftIndex)>,
-    /// Whether the log must go on in a new segment.
+    /// Whether the next batch must be written to a new segment.
     new_segment: bool,
 }
 
 impl Recovery<'_> {
-    /// Compares where each segment ends with where the next begins.
+    /// Finds missing entries by comparing the end of each segment with the start of the next.
     pub(super) fn find_gaps(&mut self, found: &mut [Loaded]) {
         let start = self.purged.map(|p| Next { index: p.index.next(), offset: p.end_offset });
         if let Some(first) = found.first_mut() {
             let begins =
                 Next { index: first.summary.first_index, offset: first.summary.base_offset };
-            // If the log was never purged, its first offset is 0. Its first entry may have any index, so that index
-            // is taken from the first segment. If that segment is missing, the index is assumed to be 0.
+            // `start` is where the log should begin. If the log was never purged, that is offset 0, but its first Raft
+            // index may be any number. So the index is read from the log's original first segment
+            // (`SegmentName::BEGIN`). If that segment is missing, the index is assumed to be 0.
             let is_begin = first.name == SegmentName::BEGIN;
             let first_index = if is_begin { begins.index } else { RaftIndex(0) };
             let start = start.unwrap_or(Next { index: first_index, offset: Offset(0) });
@@ -56,7 +57,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Describes damage that begins after the good batches of a segment.
+    /// Returns a `Damage` for a gap in the log. The missing entries begin at `from`, and the log continues at `resume`.
     fn gap(&self, segment: &Loaded, bytes: u64, from: Next, resume: Next) -> Damage {
         let broken = Broken {
             disk: self.disk,
@@ -92,8 +93,9 @@ impl Recovery<'_> {
             Next { index: point.index.next(), offset: point.end_offset }
         });
         let stored = found.last().map_or(start, Loaded::next);
-        // A last segment that ends before the last purged entry has lost its end. The log cannot continue in
-        // such a segment.
+        // `start` is the position after the last purged entry, and `stored` is the end of the last segment. New entries
+        // must not come before `start`. If the segment ends earlier, they cannot be appended to it, because it would
+        // then have a gap.
         let is_behind = stored.index < start.index;
         let next = if is_behind { start } else { stored };
         let last = self.last_before(next, found);
@@ -113,8 +115,8 @@ impl Recovery<'_> {
                 tail.damages.push(damage.clone());
                 self.report.damaged.push(damage);
                 if !is_safe {
-                    // The bytes after the last good batch could not be copied to another file. So they stay in their
-                    // segment, and the log continues in a new segment.
+                    // `gap` could not copy the damaged bytes after the last good batch to a separate file. So they stay
+                    // in the last segment (`tail`), and the log continues in a new segment.
                     return Ok(Self::end_behind(lost, next));
                 }
             } else {
@@ -134,9 +136,9 @@ impl Recovery<'_> {
         if let Some(lost) = lost {
             return Ok(Self::end_behind(lost, next));
         }
-        // A last segment that ends before the last purged entry must be removed. Otherwise a truncation back to
-        // the purged entry would look for that entry in this segment. The removal loses no evidence, because any
-        // bytes that are worth examining have already been copied to another file.
+        // If the last segment ends before the last purged entry (`is_behind`), the segment must be removed. Otherwise a
+        // later truncation of the log back to the purged entry would search this segment for that entry. The removal
+        // loses no evidence of damage, because any bytes worth examining were already copied to another file.
         if is_behind {
             self.remove(found.drain(..))?;
         }
@@ -179,9 +181,9 @@ impl Recovery<'_> {
         let mut synced = 0;
         if let Some(tail) = found.last() {
             let size = tail.summary.size;
-            // A file that ends exactly with its last batch may have been truncated without a sync, either just now
-            // or by a process that then died. Such a file is synced, because later steps rely on the truncation
-            // being durable.
+            // If the file ends exactly with its last batch (`is_cut`), it may have been truncated without a sync,
+            // either by this recovery or by a process that then died. The file is then synced, because later steps rely
+            // on the truncation being durable.
             let is_cut = tail.file.size().map_err(at("read", &tail.path))? <= size;
             synced = tail.vouched.min(size);
             if !self.syncs_later || is_cut || end.new_segment {
@@ -265,7 +267,8 @@ pub(crate) fn write_again(file: &dyn DiskFile, from: u64, upto: u64) -> io::Resu
     Ok(())
 }
 
-/// Returns where the log continues when its last acknowledged entries are lost.
+/// Returns the index and the offset at which the log continues after it has lost acknowledged entries. `lost` is the
+/// last of the lost entries.
 fn resume_behind(lost: Point, next: Next) -> Next {
     Next { index: lost.index.next(), offset: lost.end_offset.max(next.offset) }
 }

@@ -141,7 +141,8 @@ impl Writer {
         last.map(|(term, index)| Point { term, index, end_offset: summary.end_offset })
     }
 
-    /// Removes every entry up to `upto`. The caller may pass the offset that follows this entry.
+    /// Removes every entry up to `upto`. `given` is the offset of the first record after that entry, if the caller
+    /// knows it.
     pub(super) fn purge(
         &mut self,
         upto: RaftIndex,
@@ -180,9 +181,10 @@ impl Writer {
         self.drop_segments(point)
     }
 
-    /// Returns the offset at which the log continues after a purge past its end. If uncommitted entries
-    /// already extend beyond this offset, the log is truncated first. Without the truncation, the new
-    /// segment could sort before the previous one, because segments are named after their first offset.
+    /// Prepares a purge that reaches past the end of the log, and returns the offset at which the log then continues.
+    /// If uncommitted entries already extend beyond this offset, the log is truncated first. Otherwise the segment that
+    /// is created after the purge could sort before an older segment, because segments are named after their first
+    /// offset.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();
@@ -270,7 +272,7 @@ fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
-/// Returns the index that a segment will have when every entry after `last` is removed.
+/// Builds the `SegmentIndex` that a segment will have once every entry after `last` is removed.
 fn keep_up_to(segment: &Segment, last: Option<RaftIndex>) -> io::Result<SegmentIndex> {
     let summary = segment.summary();
     let start = Next { index: summary.first_index, offset: summary.base_offset };

@@ -10,11 +10,11 @@ use crate::compressed::write::Made;
 use crate::segment::Segment;
 use crate::state::Planned;
 
-/// Called when an operation is done. Callbacks are called in the order of the operations, except that
-/// the callback of a requested sync may be called later. Usually the writer thread calls them. If a
-/// short append is written in the thread of its caller, that thread calls them. If a log has no writer
-/// thread, the thread that runs the writer calls them. If the log has a writer thread, a callback must
-/// not call the log, because the call could deadlock by waiting for the callback's own thread.
+/// A callback that runs when an operation is done. Callbacks run in the order of the operations, except that the
+/// callback of a requested sync may run later. A callback runs in the thread that does the writing. This is usually the
+/// writer thread, but it may be the caller's thread for a short append, or the owner's thread if the log has no writer
+/// thread. If the log has a writer thread, a callback must not call the log. Such a call could wait for the very thread
+/// that runs the callback, and deadlock.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.
@@ -30,13 +30,15 @@ pub(crate) enum Op {
         vote: Vec<u8>,
         done: Done,
     },
-    /// Removes every entry after `last`. `finished` is dropped once the log's state shows the truncation.
+    /// Removes every entry after `last`. The writer drops `finished` to signal that the truncation is visible in the
+    /// log's state.
     Truncate {
         last: Option<RaftIndex>,
         done: Done,
         finished: Sender<()>,
     },
-    /// Removes every entry up to `upto`. `finished` is dropped once the log's state shows the purge.
+    /// Removes every entry up to `upto`. The writer drops the sender `finished` to signal that the purge is visible in
+    /// the log's state.
     Purge {
         upto: RaftIndex,
         term: Option<Term>,
@@ -44,7 +46,7 @@ pub(crate) enum Op {
         done: Done,
         finished: Option<Sender<()>>,
     },
-    /// Makes all earlier operations durable, whatever the options say.
+    /// Makes all earlier operations durable, regardless of the log's fsync option.
     Sync {
         done: Done,
     },
@@ -54,7 +56,8 @@ pub(crate) enum Op {
         made: Made,
         done: Done,
     },
-    /// Wakes the writer for work that is not in the queue, such as saving how far the caller has committed.
+    /// Wakes the writer for work that is not in the queue, such as writing the position that was passed to
+    /// `Log::save_committed`.
     Wake,
     Close,
 }

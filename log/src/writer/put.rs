@@ -13,10 +13,11 @@ use crate::compressed::write::Made;
 use crate::segment::{Inside, Segment};
 
 impl Writer {
-    /// Puts the compressed file in place. If the segment was removed or found damaged in the meantime, the compressed
-    /// file is discarded.
+    /// Replaces a segment's file with its compressed version. If the segment was removed or found damaged in the
+    /// meantime, the compressed file is discarded.
     pub(super) fn put_compressed(&mut self, segment: &Arc<Segment>, made: Made) -> io::Result<()> {
-        // Earlier operations are answered first, so that they do not wait for this one.
+        // `flush` finishes the earlier operations first, so that their callers do not wait while the segment's file is
+        // replaced.
         self.flush();
         let disk = self.shared.disk.clone();
         let is_there =

@@ -31,19 +31,18 @@ const SLOW_PAUSE_US: u64 = 1_000_000;
 /// an async runtime keeps its other threads.
 static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
 
-/// The limit, in microseconds, for the average duration of earlier syncs. A sync is made in the caller's
-/// thread only if the average is within this limit.
+/// A sync is made in the caller's thread only if earlier syncs took at most this many microseconds on average.
 const QUICK_SYNC_US: u64 = 500;
 
-/// The period after a sync, in microseconds, during which an append is not synced in the caller's thread. The
-/// caller of such an append has probably waited for the previous sync. Other callers may have waited too, and
-/// will append at the same moment. So the append is left to the writer thread, which makes one sync for them all.
+/// An append that comes within this many microseconds after a sync is not synced in the caller's thread. The caller has
+/// probably been waiting for the sync that just ended. Other callers may have waited too, and will append at the same
+/// moment. So the append is left to the writer thread, which makes one sync for them all.
 const BACK_TO_BACK_US: u64 = 30;
 
 impl Writer {
-    /// Does an operation at once if it needs no waiting and no earlier operation is queued. Otherwise,
-    /// returns the operation, which must then be queued. After a write, the result may instead be an
-    /// `Op::Wake`, which must be queued so that the writer thread syncs the data in time.
+    /// Does `op` at once if it needs no waiting and no earlier operation is queued. The caller must queue any operation
+    /// that is returned. If `op` was not done, `op` itself is returned. If it was done, the result is `None`, or an
+    /// `Op::Wake` that makes the writer thread sync the new data in time.
     pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
         let now = self.shared.clock.monotonic_us();
         let waits = now < self.slow_until_us || self.is_sync_late();
@@ -53,9 +52,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // The file `committed` stores the log's acknowledged and committed positions. Its update for the
-        // previous append was delayed until now, because by now the caller has often reported that append as
-        // committed. A single write then stores both positions.
+        // `note` saves the log's acknowledged and committed positions in a file. The previous append postponed this
+        // write (`hint_is_old`). By now the caller has often reported that append as committed, so one write can update
+        // both positions.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }
@@ -69,7 +68,8 @@ impl Writer {
         begins_to_wait.then_some(Op::Wake)
     }
 
-    /// Returns whether an operation is only a write into the page cache, or a short write with a quick sync.
+    /// Returns whether an operation is quick enough to run in the caller's thread. A small append is, if it needs no
+    /// sync or if syncs are fast.
     fn is_quick(&self, op: &Op) -> bool {
         let Op::Append { writes, .. } = op else { return matches!(op, Op::Wake) };
         let bytes_max = if self.shared.options.fsync != Fsync::Always {
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::{Batch, BatchKind, Log, LogOptions, MemoryDisk};
 
-    /// Returns whether the next entry was written and answered in this thread.
+    /// Appends an entry. Returns whether it was written, and its callback called, in the calling thread.
     fn is_written_here(log: &Log) -> bool {
         let index = log.bounds().last.map_or(RaftIndex(0), |(_, index)| index.next());
         let kind = BatchKind::Command;

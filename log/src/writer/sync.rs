@@ -6,10 +6,10 @@
 //! sync a file, the system reports a failure to only one of them. So an operation that needs its own
 //! sync (a truncation, a purge, the end of a segment) first waits for the running one.
 //!
-//! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. Unsynced
-//! data is then no less safe than when it was acknowledged. The writer writes this data again before its
-//! first sync, because after a failed sync the system may never write the data to the disk (see
-//! `recovery`).
+//! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. The log may then open
+//! with unsynced data, but that data is no less safe than when it was acknowledged. Before the first sync, the writer
+//! writes that data again. The reason is that an earlier sync may have failed, and the system may then never write the
+//! data to the disk (see `recovery`).
 
 use std::io;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use crate::options::Fsync;
 use crate::recovery::write_again;
 use crate::state::Health;
 
-/// How long the writer continues to write while a background sync is running. After that it waits for the sync, so that
-/// the log does not accept data that a hanging disk will not store.
+/// How long the writer continues to write while a background sync is running. After this time, the writer waits for the
+/// sync to finish. Otherwise, if the disk hangs, the log would keep accepting data that is never stored.
 const PATIENCE_US: u64 = 2_000_000;
 
 /// A sync that is running.
 pub(crate) struct Syncing {
-    /// The number of bytes of the open segment that the sync makes durable. This number cannot become stale,
-    /// because an operation that shortens or replaces the open segment makes its own sync after this one.
+    /// The size of the open segment when this sync began. The sync makes that many bytes durable. The segment may
+    /// safely be shortened or replaced during the sync, because those operations sync again afterwards.
     size: u64,
     pub result: Told,
     waiting: Vec<Done>,
@@ -94,14 +94,15 @@ impl Writer {
         }
     }
 
-    /// Begins a background sync, or syncs in this thread if there is no thread for it.
+    /// Begins a background sync, or syncs in the current thread if the log has no background thread for syncing.
     fn begin_sync(&mut self) -> io::Result<()> {
         let Some(syncer) = self.syncer.as_ref().filter(|_| self.is_dirty) else {
             return self.sync();
         };
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        // The bytes are read and written again in this thread, so that no truncation can happen between the read and
-        // the write. Otherwise truncated bytes would come back.
+        // The first `found` bytes were already in the file when the log was opened. They may not be durable, so
+        // `write_again` reads them and writes them back. This must not run on the sync thread (`syncer`): a truncation
+        // could then come between the read and the write, and the write would restore the truncated bytes.
         write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;
@@ -139,7 +140,7 @@ impl Writer {
         }
     }
 
-    /// Makes the last sync, and answers all callers that still wait for one.
+    /// Syncs one last time before the writer ends, and answers all callers that are still waiting for a sync.
     pub(super) fn sync_last(&mut self) {
         let _ = self.settle_sync(true);
         let synced = self.attempt("sync", |writer| {

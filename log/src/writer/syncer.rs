@@ -24,7 +24,7 @@ impl Syncer {
         let (files, queue) = bounded::<Wanted>(1);
         let sync = move || {
             for Wanted { file, teller } in queue {
-                // If the writer was dropped, the result is not needed.
+                // `send` fails only if the log's writer, which requested the sync, no longer waits for the result.
                 let _ = teller.send(file.sync());
             }
         };

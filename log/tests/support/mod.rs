@@ -24,7 +24,7 @@ pub fn dir() -> &'static Path {
     Path::new(DIR)
 }
 
-/// Returns a batch of records on `topic`, with the times `index · 1000 + n`.
+/// Returns a batch of records on `topic`. Record `n` has the timestamp `index · 1000 + n`.
 pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usize) -> Batch {
     let mut builder = BodyBuilder::new();
     for n in 0..u64::from(records) {

@@ -30,7 +30,7 @@ impl Dense {
             );
             found.add(Rule::Dense, text);
         }
-        // Continue after the offset that was found, so that one gap is reported as one violation.
+        // The next expected offset follows `shown` even if `shown` was wrong, so that a gap is reported only once.
         *next = shown.next();
     }
 }

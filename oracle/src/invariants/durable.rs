@@ -1,5 +1,5 @@
-//! Checks that acknowledged records are durable. In the end, each replica holds the record at the offset that the
-//! producer got in the acknowledgement, unless retention has deleted it.
+//! Checks that acknowledged records are durable. At the end of the run, each replica must hold every acknowledged
+//! record that retention has not deleted, at the offset given in the acknowledgement.
 
 use super::Invariant;
 use crate::violation::{Found, Rule};

@@ -1,9 +1,9 @@
 //! Checks the high watermarks that brokers report. The high watermark of a partition is the offset after the last
 //! record that readers may see.
 //!
-//! The high watermark that a broker reports must not decrease, unless the broker is restarted. It must
-//! not exceed the final end offset of any replica. If it is the answer to a request, it must cover all
-//! records that were acknowledged or shown to any client before the request.
+//! The high watermark that a broker reports must not decrease, unless the broker is restarted. It must not exceed the
+//! final end offset of any replica. A high watermark that is reported in answer to a request must cover all records
+//! that were acknowledged or shown to any client before that request.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ pub(super) struct Ends {
     /// For each partition, the offset after the newest record that any client has received or has had
     /// acknowledged.
     known: ByPartition,
-    /// The value of `known` at the time of each client's request for the newest data.
+    /// For each client request for the newest data, the end offsets that clients already knew (`known`) when the
+    /// request was sent. The answer must be at least that new.
     questions: BTreeMap<u64, ByPartition>,
 }
 

@@ -1,5 +1,5 @@
-//! The promises that the oracle checks, one per file. Each check sees every event as it comes, and the complete history
-//! at the end.
+//! The guarantees of the cluster that the oracle checks, one per file. Each check sees every event as it comes, and the
+//! complete history at the end.
 
 mod delivered;
 mod dense;
@@ -31,7 +31,7 @@ pub(crate) trait Invariant: Send {
     }
 }
 
-/// Returns one checker for each promise.
+/// Returns one checker for each guarantee that the cluster must keep.
 pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(durable::Durable),

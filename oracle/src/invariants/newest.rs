@@ -22,7 +22,7 @@ type Highest = BTreeMap<(u16, PartitionId), Offset>;
 #[derive(Default)]
 pub(super) struct Newest {
     known: Highest,
-    /// The value of `known` at the time of each client's request for the newest records.
+    /// For each open request for the newest records: the highest offsets that were known when the client sent it.
     questions: BTreeMap<u64, Highest>,
 }
 

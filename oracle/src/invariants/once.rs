@@ -28,7 +28,7 @@ impl Invariant for StoredOnce {
     }
 
     fn finish(&mut self, history: &History, found: &mut Found) {
-        // `Offsets` is a set of numbers. Here it holds the numbers of records, converted to offsets.
+        // `Offsets` serves here as a set of record ids, so each id is wrapped in an `Offset`.
         let mut stored = Offsets::default();
         for (partition, ledger) in history.ledgers() {
             for (offset, id) in ledger.iter().filter(|(_, id)| !id.is_foreign()) {

@@ -2,8 +2,8 @@
 //!
 //! An acknowledgement is confirmed when the consumer has sent a PING after it and received the PONG. A consumer that
 //! registers again, on any broker, continues after the last confirmed offset, and is never sent a confirmed record
-//! again. It also skips no records: it has acknowledged every record before its new position, unless retention deleted
-//! them.
+//! again. The consumer also skips no records: every record before its new position was either acknowledged by it or
+//! deleted by retention.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,14 @@ pub(super) struct Positions {
     /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
     /// acknowledgement, this is the consumer's starting position.
     acking: BTreeMap<Key, Offset>,
-    /// The consumer positions that were higher than expected, each with the highest position that was
-    /// expected. They are checked at the end of the run, because only then is it known whether retention
-    /// deleted the skipped records. If it did, the position is not a violation.
+    /// The consumer positions that were higher than expected, each with the highest position that was expected. Such a
+    /// position skips records, which is a violation unless retention deleted them. That is known only at the end of the
+    /// run, so these positions are checked then.
     ahead: Vec<(Key, Offset, Offset)>,
 }
 
-/// The maximum number of positions that are stored in `ahead`. The limit can be low, because a single
-/// wrong position is enough to show a problem.
+/// The maximum number of unexpectedly high consumer positions that are kept for the final check. The limit can be low,
+/// because a single wrong position is enough to show a problem.
 const AHEAD_MAX: usize = 100;
 
 impl Positions {

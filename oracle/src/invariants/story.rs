@@ -15,7 +15,7 @@ pub(crate) struct Story {
     equal_ends: bool,
 }
 
-/// Returns an observation of a record whose key is the record's number plus 1.
+/// Returns the record with the id `record`, as a client read it at `offset`. Its key is `record + 1`.
 pub(crate) fn seen(offset: u64, record: u64) -> Seen {
     Seen {
         partition: PartitionId(0),
@@ -133,7 +133,7 @@ impl Story {
         self.tell(Event::CopyEnds { broker, partition, end })
     }
 
-    /// Adds the same replica for brokers 1 and 2.
+    /// Adds two identical replicas with these records, one for broker 1 and one for broker 2.
     pub(crate) fn copies(self, records: &[u64]) -> Self {
         self.copy(1, records).copy(2, records)
     }
@@ -145,7 +145,7 @@ impl Story {
     }
 }
 
-/// Checks that the history breaks exactly these promises.
+/// Passes the events of `story` to the oracle, and asserts that it reports violations of exactly the given `rules`.
 pub(crate) fn expect(rules: &[Rule], story: Story) {
     let mut oracle = Oracle::new(Limits { settle_us_max: SETTLE_US, keep_us: KEEP_US });
     for event in &story.events {

@@ -25,11 +25,11 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// files. This is done only if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The period, in microseconds, during which late events of the container engine are ignored. The period
-/// begins when the producer derives an event from the container's state, because the engine did not
-/// report it in time. During the period, events that are older than the derived event are ignored, so
-/// that nothing is reported twice. The period is limited because new events would also look old after
-/// the wall clock is set back. It is measured with the monotonic clock.
+/// The period, in microseconds, during which late events of the container engine are ignored. If the engine does not
+/// report an event in time, the producer derives the event from the container's state, and the period begins. During
+/// the period, events that are older than the derived event are ignored, so that nothing is reported twice. The period
+/// is limited, because new events would also look old if the wall clock were set back. The period itself is measured
+/// with the monotonic clock.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
@@ -42,7 +42,7 @@ pub(super) struct Tick {
     pub(super) now: Moment,
     /// The CPU times of the machine; `None` if the machine's files cannot be read.
     pub(super) machine: Option<Machine>,
-    /// Whether the metrics that are written only every few seconds are due now.
+    /// Some metrics are written only every few seconds. This says whether they are due now.
     pub(super) is_seldom: bool,
     /// Whether the machine has swap space.
     pub(super) has_swap: bool,
@@ -76,8 +76,8 @@ pub struct Container {
     seldom_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
-    /// The last time at which the producer derived an event from the container's state because the container
-    /// engine had not reported the event. Events from before this time are treated as already reported.
+    /// If the container engine does not report an event, the producer infers the event from the container's state. This
+    /// is the last time that it did so. Events from before this time are treated as already reported.
     caught_up: Option<Moment>,
     /// The time of the newest state sample.
     state_ms: u64,
@@ -157,15 +157,16 @@ impl Container {
         if self.details.is_running() {
             self.oom_ended = false;
         }
-        // Facts about how the container last ended, or about a requested stop that is still in progress, are valid
-        // until the container is started again.
+        // Some of the old details (`before`) are kept until the container is started again, such as whether a stop was
+        // requested (`on_purpose`).
         let is_started = cause.is_some_and(|cause| cause.action == Action::Start)
             || (self.details.is_running() && !before.is_running());
         if !is_started && before.started_ms == self.details.started_ms {
             let details = &mut self.details;
             details.on_purpose = details.on_purpose.max(before.on_purpose);
             if !details.is_running() {
-                // Keep the limits that were read from the kernel, not the ones that were requested.
+                // Keep the CPU and memory limits that were last read from the kernel, not those in the container's
+                // configuration.
                 (details.limit_cpus, details.limit_bytes) = (before.limit_cpus, before.limit_bytes);
             }
         }
@@ -190,9 +191,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that the end of the container was requested. Usually, earlier events have
-                // already shown this. They have not if the container was stopped while it waited for a restart after a
-                // failure, or if it ended a long time after the request.
+                // A `stop` event shows that someone asked the container to stop. Usually this is already known from
+                // earlier events. There are two exceptions: the container was stopped while it waited for a restart
+                // after a failure, or it ended a long time after the request.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -224,10 +225,10 @@ impl Container {
     fn tell_end(&mut self, code: Option<i64>, ts_ms: u64, out: &mut Lines) {
         let end = self.ended(code, ts_ms);
         out.keep(&self.topics.events(), &Told::Die.record(ts_ms, &end, &self.last));
-        // The end gets its own state sample, because otherwise no sample would show the end of a container that
-        // restarts at once. This sample must have a later timestamp than the last regular sample, or a reader
-        // that processes samples in time order would skip it. The regular sample may have been written after the
-        // end, but before the container engine's event arrived.
+        // An extra state sample is written when a container ends. Otherwise no sample would show the end of a container
+        // that restarts at once. The previous state sample (`state_ms`) may be newer than the end (`ts_ms`), because
+        // the container engine reports the end with a delay. The extra sample must be newer than the previous one, or a
+        // reader that processes samples in time order would skip it.
         self.state_ms = ts_ms.max(self.state_ms + 1);
         out.keep(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
     }
@@ -265,10 +266,10 @@ impl Container {
         if by_engine { Told::Restart } else { Told::Start }
     }
 
-    /// Detects an out-of-memory kill that the container engine does not report. If Podman restarts a
-    /// container at once, it does not report the kill, and the control group files that would show the kill
-    /// no longer exist. A kill is assumed if the container was close to its memory limit and the kernel has
-    /// killed a process on this machine since the last measurement.
+    /// Detects an out-of-memory kill that the container engine does not report. This happens when Podman restarts the
+    /// killed container at once: Podman reports no kill, and the control group files that would show the kill no longer
+    /// exist. A kill is assumed if the container was close to its memory limit and the kernel has killed a process on
+    /// this machine since the last measurement.
     pub(super) fn look_for_kill(&mut self, happening: &Happening, root: &Root) {
         let is_end = matches!(happening.action, Action::Die(_));
         if is_end && self.last.memory().is_some_and(|percent| percent >= NEARLY_FULL) {
@@ -319,7 +320,7 @@ impl Container {
             && let Ok(baseline) = files.read(root, buffer, now, &machine, true)
         {
             self.oom_kills = baseline.oom_kills;
-            // This reading is the baseline for rates. Other values are sent with the next measurement.
+            // This reading is only the baseline for rates, so its samples are discarded.
             self.gauges.samples(baseline);
         }
         self.source = Source::Files(Box::new(files));
@@ -361,7 +362,8 @@ impl Container {
                 true
             }
             Err(error) => {
-                // Usually, the container has just ended, and the container engine is about to report its end.
+                // A read usually fails because the container has just ended, which the container engine is about to
+                // report.
                 debug!("{}: {error}", self.details.name);
                 self.failed_reads += 1;
                 if self.failed_reads >= FAILED_READS_MAX {
@@ -379,8 +381,8 @@ impl Container {
         files.network_inodes
     }
 
-    /// Sets the network that the container uses. If it has changed, writes a new description of the container (an
-    /// `info` record).
+    /// Sets the network that the container uses. If the network has changed, writes a new description of the container
+    /// (an `info` record).
     pub(super) fn set_network(&mut self, network: Network, now: Moment, out: &mut Lines) {
         if let Source::Files(files) = &mut self.source {
             files.has_own_network = network == Network::Own;
@@ -417,7 +419,7 @@ impl Container {
         }
     }
 
-    /// Writes a state sample, and the number of restarts if it has changed or is due.
+    /// Writes a state sample. Also writes the restart count if the count has changed or its periodic sample is due.
     pub(super) fn tell_state(&mut self, tick: &Tick, out: &mut Lines) {
         let ts_ms = tick.now.wall_ms;
         self.state_ms = ts_ms;
@@ -436,8 +438,8 @@ impl Container {
         out.keep(&self.topics.info(), &self.info(now, present));
     }
 
-    /// Moves the container's records to other topics. The last `info` record under the old name contains the new name,
-    /// and the `info` records under the new name contain the old one.
+    /// Switches to the topics of the container's new name. The last `info` record under the old name contains the new
+    /// name, and the `info` records under the new name contain the old one.
     pub(super) fn rename(&mut self, topics: Topics, now: Moment, out: &mut Lines) {
         let last = self.info(now, false).with("renamed", topics.name());
         out.keep(&self.topics.info(), &last);

@@ -38,7 +38,7 @@ use crate::readings::cpu::Machine;
 use crate::readings::memory;
 use crate::ticker::whole_ticks;
 
-/// The maximum number of containers that are watched: twenty times the usual number on one machine.
+/// The maximum number of containers that are watched. It is twenty times as many as a machine usually runs.
 pub const CONTAINERS_MAX: usize = 1024;
 
 /// The interval, in microseconds, for five of a container's ten metrics: process count, throttling,
@@ -51,7 +51,7 @@ pub enum News {
     /// The current details of a container. If an event caused the request for these details, that event is
     /// included.
     Seen(Box<Details>, Option<Happening>),
-    /// An event of a container without the container's details, because they were not requested or are not available.
+    /// A container's id and an event. The container's details were not requested or are not available.
     Happened(String, Happening),
     /// The ids of all existing containers.
     Listed(HashSet<String>),
@@ -75,8 +75,8 @@ pub struct Containers {
     /// since the last measurement.
     changed: bool,
     overflowed: bool,
-    /// The interval, in ticks (regular measurements), at which all metrics are written. At other ticks, only the
-    /// frequent metrics are written.
+    /// The interval, in ticks (regular measurements), at which the less important metrics are written (see
+    /// `SELDOM_US`). The other metrics are written at every tick.
     seldom_ticks: u64,
     seldom_us: u64,
     ticks: u64,
@@ -198,7 +198,8 @@ impl Containers {
     ) {
         let id = details.id.clone();
         if !self.filter.takes(&details.name, &details.image, &details.labels) {
-            // The filter excludes the container now, but it may have been watched earlier under another name.
+            // The filter excludes the container now, but the container may have been watched earlier under another
+            // name. If so, it is reported as gone.
             if let Some(mut container) = self.known.remove(&id) {
                 container.tell_info(now, false, out);
             } else if let Some(kept) = self.roster.take(&id) {

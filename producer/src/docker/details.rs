@@ -26,8 +26,8 @@ const STOPPING: &str = "stopping";
 /// The number of digits of a container's id that are shown, as in `docker ps`.
 const SHORT_ID_DIGITS: usize = 12;
 
-/// The maximum length of the labels in an `info` record. The record must fit into one atomic write to the pipe,
-/// together with the fields that every container has. If the labels are longer, the last ones in alphabetical order are
+/// The maximum length of the labels in an `info` record. The whole record, with its other fields, must fit into one
+/// atomic write to the pipe to the parent process. If the labels are longer, the last ones in alphabetical order are
 /// left out.
 const LABEL_BYTES_MAX: usize = 2_400;
 
@@ -62,8 +62,8 @@ pub struct Details {
     pub exit_code: i64,
     /// Whether the container was killed for lack of memory.
     pub oom_killed: bool,
-    /// Whether the container's last end was requested, or a requested stop is in progress. `None` if this is
-    /// not known.
+    /// Whether the container's last exit was requested (as by `docker stop`), or such a stop is in progress. `None` if
+    /// this is not known.
     pub on_purpose: Option<bool>,
     /// Whether the container was started with an interactive terminal (`docker run -it`).
     pub is_interactive: bool,
@@ -129,7 +129,8 @@ impl Details {
         self.network_mode.strip_prefix("container:")
     }
 
-    /// Whether the container ended abnormally. It does not matter whether the end was requested.
+    /// Whether the container ended abnormally. The result does not depend on whether someone asked the container to
+    /// stop.
     #[must_use]
     pub fn ended_badly(&self) -> bool {
         // An interactive shell exits with the code of its last command, which does not mean that the container failed.
@@ -138,9 +139,9 @@ impl Details {
         self.state == "exited" && (self.oom_killed || !is_normal)
     }
 
-    /// Whether the container has failed: it is dead, is being restarted after a failure, or ended abnormally
-    /// without a request. If it is not known whether the end was requested, only a kill for lack of memory
-    /// counts as a failure. Any other such end is more likely a stop by a user than an unobserved crash.
+    /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
+    /// nobody asked it to stop. For some abnormal exits it is not known whether anybody asked. Such an exit counts as a
+    /// failure only if it was an out-of-memory kill, because otherwise a stop by a user is more likely than a crash.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {

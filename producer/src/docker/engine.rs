@@ -360,8 +360,8 @@ async fn shake_hands(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<SendRequest<Empty<Bytes>>, EngineError> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // This task ends when the reply is complete. Its errors are ignored, because the reader of the reply receives them,
-    // too.
+    // This task ends when the reply is complete. Its result is ignored, because the code that reads the reply gets the
+    // same errors.
     tokio::spawn(connection);
     Ok(sender)
 }

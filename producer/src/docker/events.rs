@@ -10,7 +10,7 @@ use crate::sample::{Sample, Value};
 /// The maximum number of samples that are kept for a container: one minute at one sample a second.
 const LAST_SAMPLES_MAX: usize = 60;
 
-/// The maximum age of the samples that are added to an event.
+/// The maximum age of the recent samples that are included in the record of a container's event.
 const LAST_MS_MAX: u64 = 61_000;
 
 /// The filter that selects the container engine's events. It lists each event under both its Docker name
@@ -93,7 +93,7 @@ pub enum Told<'a> {
     Start,
     /// The container was stopped.
     Stop,
-    /// The container ended. The record describes it as it was right after the end.
+    /// The container ended. The event record shows the container's state right after it ended.
     Die,
     /// The kernel killed a process of the container for lack of memory.
     Oom,
@@ -161,7 +161,7 @@ struct Last {
 }
 
 impl LastMinute {
-    /// Adds a measurement.
+    /// Adds a measurement of CPU and memory. Drops the oldest one if the list is full.
     pub fn note(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
         if self.samples.len() == LAST_SAMPLES_MAX {
             self.samples.pop_front();

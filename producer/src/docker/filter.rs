@@ -18,7 +18,7 @@ const ENABLE: &str = "aklight.enable";
 pub enum Pattern {
     /// Matches the container's name.
     Name(String),
-    /// Matches the name of its image.
+    /// Matches the name of the container's image.
     Image(String),
     /// Matches a label by its name and, if given, its value.
     Label(String, Option<String>),
@@ -57,7 +57,7 @@ impl FromStr for Pattern {
 pub struct Filter {
     /// A container must match at least one of these patterns, unless the list is empty.
     pub include: Vec<Pattern>,
-    /// None of these patterns may match.
+    /// A container is not watched if it matches any of these patterns.
     pub exclude: Vec<Pattern>,
 }
 

@@ -76,7 +76,7 @@ impl Hierarchies {
         &self.root
     }
 
-    /// Returns the name of the source from which a container's measurements will come.
+    /// Returns where the measurements of containers come from: `cgroup v1`, `cgroup v2` or `engine`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match (self.v1.is_empty(), &self.v2) {
@@ -98,8 +98,8 @@ impl Hierarchies {
         let v2 = matches!(memory, Group::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Group, file: &str| open(group.folder().join(file));
-        // This is the control group with the CPU quota. With cgroup v2, no extra file is opened for the quota's
-        // counters, because they are in the same file as the CPU time.
+        // `quota` is the control group that holds the CPU quota. It is used below to open the file with the throttling
+        // counters, but only with cgroup v1. With v2, these counters are in the same file as the CPU time.
         let quota = find("cpu");
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;
@@ -144,7 +144,8 @@ impl Hierarchies {
         files.limits = Limits {
             cpus: files.quota.as_ref().and_then(|group| cpu::quota_cpus(&self.root, group)),
             bytes: memory::limit_bytes(&self.root, &files.memory, self.machine_bytes),
-            // Both versions of control groups write "max" if there is no limit.
+            // If there is no limit, `pids.max` contains "max" (in cgroup v1 and v2). Parsing then fails, which gives
+            // `None`.
             pids: pids.and_then(|text| text.trim().parse().ok()),
         };
         let Limits { cpus, bytes, .. } = files.limits;
@@ -200,7 +201,7 @@ fn told_path<'a>(told: &'a str, controller: &str) -> Option<&'a str> {
     })
 }
 
-/// Cuts `path` after the folder whose name contains the container's id, and removes the leading slash.
+/// Returns `path` up to and including the folder whose name contains the container's id, without the leading slash.
 fn up_to_level_with<'a>(path: &'a str, id: &str) -> Option<&'a str> {
     let path = path.trim_start_matches('/');
     let end = path.find(id)? + id.len();
@@ -234,7 +235,7 @@ pub struct ContainerFiles {
 }
 
 impl ContainerFiles {
-    /// Returns the name of the source of the measurements.
+    /// Returns the name of the cgroup version from which the measurements are read.
     #[must_use]
     pub fn source(&self) -> &'static str {
         match self.memory {
@@ -243,8 +244,8 @@ impl ContainerFiles {
         }
     }
 
-    /// Reads the current values of the container. If `all` is `false`, leaves out the values that are written only
-    /// every few seconds.
+    /// Reads the current values of the container. If `all` is `false`, leaves out the metrics that the producer reports
+    /// only every few seconds.
     ///
     /// # Errors
     /// When the control group no longer exists, because the container has ended.

@@ -67,7 +67,8 @@ use watcher::{Asked, Watcher};
 /// waits before it passes on the next one.
 const NEWS_MAX: usize = 64;
 
-/// How often the counters of this process are sent to the parent: twice as often as the parent reports them.
+/// How often this process sends its statistics, such as the number of containers, to its parent process. It sends them
+/// twice as often as the parent reports them to the broker.
 const TALLY_EVERY_US: u64 = 5_000_000;
 
 /// The settings of the container collector.

@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::container::{Container, Network};
 
-/// The maximum number of links that are followed when a container joins the network of a second
-/// container, which joins the network of a third, and so on.
+/// A container may join the network of a second container, which joins the network of a third, and so on. At most this
+/// many steps of such a chain are followed.
 const JOINS_MAX: usize = 8;
 
-/// Returns the network of each running container, by id.
+/// Returns the network of each running container. The keys of the map are container ids.
 #[must_use]
 pub fn networks(known: &BTreeMap<String, Container>) -> HashMap<String, Network> {
     let running = || known.iter().filter(|(_, container)| container.details.is_running());
@@ -48,7 +48,7 @@ pub fn networks(known: &BTreeMap<String, Container>) -> HashMap<String, Network>
     running().map(|(id, container)| (id.clone(), network(id, container))).collect()
 }
 
-/// Returns an identifier of the container's network name space, or `None` for the machine's.
+/// Returns an identifier of the container's network name space, or `None` if the container uses the host's network.
 fn name_space(
     known: &BTreeMap<String, Container>,
     id: &str,
@@ -60,8 +60,8 @@ fn name_space(
     }
 }
 
-/// Follows the network configuration of the container `id`, and returns the id of the container that
-/// provides the network. This may be `id` itself. Returns `None` for the machine's network.
+/// Returns the id of the container whose network the container `id` is configured to use. This is `id` itself unless it
+/// joins another container's network. Returns `None` if it uses the host's network.
 fn requested<'a>(known: &'a BTreeMap<String, Container>, id: &'a str) -> Option<&'a str> {
     let mut id = id;
     for _ in 0..JOINS_MAX {

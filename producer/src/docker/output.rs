@@ -27,7 +27,8 @@ pub fn last_lines(answer: &[u8]) -> String {
     last.chars().skip(skipped).collect()
 }
 
-/// Joins the pieces of a container's output without their headers. Returns the output unchanged if it has no headers.
+/// The container engine may send a container's output in frames, each with a header. Removes the headers and joins the
+/// frames. Returns the output unchanged if it has no headers.
 fn joined(answer: &[u8]) -> Vec<u8> {
     let mut rest = answer;
     let mut text = Vec::with_capacity(answer.len());

@@ -23,7 +23,8 @@ use crate::sample::Sample;
 /// samples are dropped, but the next measurement is still on time.
 const WAIT_MS_MAX: u64 = 100;
 
-/// The maximum number of lines that are kept while the parent process does not read the pipe. Each has at most 4 KiB.
+/// The maximum number of lines that are kept while the parent process does not read the pipe. A line is at most 4 KiB
+/// long.
 const KEPT_MAX: usize = 1024;
 
 /// The lines that wait to be written into the pipe.
@@ -98,7 +99,7 @@ impl Lines {
         Ok(())
     }
 
-    /// Returns all lines that would be written, in the same order.
+    /// Removes and returns all waiting lines, in the order in which they would be written to the pipe.
     #[cfg(test)]
     pub fn take_all(&mut self) -> Vec<u8> {
         let mut all: Vec<u8> = self.kept.drain(..).flatten().collect();

@@ -22,9 +22,8 @@ pub const QUIET: Duration = Duration::from_millis(200);
 /// The maximum number of past events that are read. Docker remembers 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// The number of milliseconds by which a query for past events extends beyond the container's end. This
-/// margin is needed because Docker reports a `stop` event some milliseconds after the end that the stop
-/// caused.
+/// A query for a container's past events also covers this many milliseconds after the container ended. This margin is
+/// needed because Docker reports the `stop` event slightly after the container has ended.
 const STOP_AFTER_END_MS: u64 = 1_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -56,7 +55,8 @@ pub struct EngineAnswer {
     pub question: EngineQuestion,
     /// The container engine's reply, or the error.
     pub tale: Result<Tale, EngineError>,
-    /// The number of requests that had been answered when this one was sent.
+    /// How many requests the container engine had answered when this request was sent. If this request times out, the
+    /// count shows whether the engine answered others in the meantime.
     pub heard: u64,
 }
 
@@ -89,16 +89,17 @@ async fn describe(
 ) -> Result<Tale, EngineError> {
     let inspected = engine.get::<Inspected>(&format!("/containers/{id}/json")).await?;
     let mut details = inspected.map(|inspected| Box::new(Details::new(inspected)));
-    // Past events are fetched only if no event reported the end of the container. If the end came as an
-    // event, the preceding events have already shown whether someone asked the container to stop.
+    // `end` is the container's `die` event, if that event caused this call. In that case the earlier events were
+    // received too, and they show whether someone asked the container to stop. Otherwise the past events may have to be
+    // fetched from the engine.
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
         match end {
-            // The exit code is taken from the event and not from the details, because the container may be running
-            // again.
+            // The last output is fetched unless the exit code is 0. The code is taken from the event `end` and not from
+            // `details`, because the container may be running again.
             Some(end) if with_output && end.action != Action::Die(Some(0)) => {
-                // The start time is ignored if it is later than the reported end, which happens if the container is
-                // running again.
+                // The container's start time is ignored if it is later than the time at which the container ended. That
+                // happens if the container has been started again.
                 let started_ms = details.started_ms.filter(|started| *started <= end.ts_ms);
                 details.last_output = engine.last_output(id, started_ms, end.ts_ms).await;
             }

@@ -44,7 +44,7 @@ pub struct Reading {
     pub network: Option<Interfaces>,
     /// The current number of processes and threads.
     pub pids: Option<u64>,
-    /// The counters of the CPU quota.
+    /// How often and for how long the container was throttled by its CPU quota.
     pub throttled: Option<Throttled>,
     /// The pressure values for CPU, memory and disks. Each is the percentage of the last ten seconds in
     /// which a task waited for that resource.
@@ -55,7 +55,7 @@ pub struct Reading {
     pub oom_kills: Option<u64>,
 }
 
-/// The counters of a CPU quota.
+/// Counts how often and how long a container was paused because it had used up its CPU quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Throttled {
     periods: u64,
@@ -109,14 +109,15 @@ impl Reading {
         let listed = u32::try_from(cpu_usage.percpu_usage.len()).unwrap_or_default();
         let cpus = if online_cpus > 0 { online_cpus } else { listed.max(1) };
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
-        // time of all groups.
+        // time of all control groups.
         let passed_ns = moment.monotonic_us * 1000;
         let times = Times {
             used: cpu_usage.total_usage,
             whole: passed_ns.wrapping_mul(u64::from(cpus)),
             cpus,
         };
-        // Podman sets the counters of the CPU quota to 0, whether there is a quota or not.
+        // Podman sets the throttling counters to 0, whether or not the container has a CPU quota. So counters with 0
+        // periods are treated as missing.
         let throttling_data = throttling_data.filter(|data| data.periods > 0);
         let throttled = throttling_data.map(|data| Throttled {
             periods: data.periods,

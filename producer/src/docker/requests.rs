@@ -22,9 +22,9 @@ const SIGINT: i64 = 2;
 const SIGKILL: i64 = 9;
 const SIGTERM: i64 = 15;
 
-/// The maximum time, in milliseconds, that a container may take to end after a signal. A later end is
-/// not attributed to the signal. The limit applies only to signals that a program can handle. It is
-/// longer than the usual time that `docker stop` and compose wait before they send SIGKILL.
+/// The maximum time, in milliseconds, that a container may take to end after a signal. A later end is not attributed to
+/// the signal. The limit is longer than the usual time that `docker stop` and compose wait before they send SIGKILL. It
+/// does not apply to SIGKILL itself.
 const ANSWER_MS_MAX: u64 = 120_000;
 
 /// The maximum time, in milliseconds, between a `start` event and a `restart` event of the same restart.
@@ -32,19 +32,19 @@ const ANSWER_MS_MAX: u64 = 120_000;
 /// ends.
 const RESTART_AFTER_START_MS_MAX: u64 = 1_000;
 
-/// The requests to end a container since it was started.
+/// The requests to stop, restart or kill a container that were seen since its last start.
 #[derive(Debug, Clone, Default)]
 pub struct Requests {
-    /// Whether the container was stopped, restarted or killed by a request. Its end then always counts as requested.
+    /// Whether the container was stopped, restarted or killed by a request. If so, its exit always counts as requested.
     ended: bool,
     /// The time of the last signal that asked the container to end, in Unix milliseconds.
     asked_ms: Option<u64>,
-    /// The number and the time (in Unix milliseconds) of the last signal that was not a request to end, such
-    /// as SIGHUP.
+    /// The last signal that did not ask the container to end (SIGHUP, for example). Holds the signal number and the
+    /// time in Unix milliseconds.
     signal: Option<(i64, u64)>,
     started_ms: Option<u64>,
-    /// Whether the container ended without an event from the container engine. Events about earlier requests may then
-    /// be missing, too.
+    /// Whether the container ended without an event from the container engine. Events that report a request to stop the
+    /// container may then be missing too.
     missed: bool,
 }
 
@@ -63,19 +63,19 @@ impl Requests {
                 self.signal = Some((signal, at_ms));
             }
             Action::Kill(_) => self.asked_ms = Some(at_ms),
-            // The container engine reports any requests to stop before it reports the `die` event. So once this
-            // event has arrived, no request can have been missed.
+            // If someone asked the container to stop, the container engine reports that request before the `die` event.
+            // So once `die` has arrived, no such request can have been missed.
             Action::Die(_) => self.missed = false,
             _ => {}
         }
     }
 
-    /// Notes that the container ended without an event from the container engine.
+    /// Notes that the container ended but no event reported it. A request to stop it may have been missed too.
     pub fn miss(&mut self) {
         self.missed = true;
     }
 
-    /// Whether an end of the container with this exit code was requested; `None` if this is not known.
+    /// Whether a request to stop or kill the container explains its exit with this code; `None` if this is not known.
     #[must_use]
     pub fn explain(&self, exit_code: i64, at_ms: u64) -> Option<bool> {
         let is_answer = |asked_ms: u64| at_ms.saturating_sub(asked_ms) <= ANSWER_MS_MAX;
@@ -87,7 +87,8 @@ impl Requests {
         (is_explained || !self.missed).then_some(is_explained)
     }
 
-    /// Whether the last end in a container's history was requested; `None` if the history has no end.
+    /// Whether a container's last exit was requested, according to its events in `history`. Returns `None` if the
+    /// container has not exited since its last start.
     #[must_use]
     pub fn explain_last(history: &[Happening], stop_signal: i64) -> Option<bool> {
         let mut requests = Self::default();
@@ -99,7 +100,8 @@ impl Requests {
                 Action::Die(code) => {
                     explained = requests.explain(code.unwrap_or_default(), happening.ts_ms);
                 }
-                // A `stop` event may arrive after the `die` event. It then shows that the preceding end was requested.
+                // A `stop` event may arrive after the `die` event. It then shows that the container was stopped on
+                // request.
                 Action::Stop => explained = explained.map(|_| true),
                 _ => {}
             }

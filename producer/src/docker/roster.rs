@@ -21,7 +21,7 @@ use super::details::Details;
 /// The name of the file that stores the known containers. It is in the spool folder, next to the unsent records.
 pub const FILE: &str = "containers";
 
-/// The stored data of a container.
+/// What the producer stores on disk about a container, for use after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// The container's name.
@@ -36,8 +36,8 @@ impl Kept {
         Self { name: name.clone(), started_ms: *started_ms, on_purpose: *on_purpose }
     }
 
-    /// Copies the stored flag that says whether the container's last end was requested into `details`. Does
-    /// nothing if the container has been started again since that end.
+    /// Copies the stored flag `on_purpose` into `details`. The flag says whether the container was stopped on request.
+    /// Does nothing if the container has been started again since it stopped.
     pub fn add_to(&self, details: &mut Details) {
         if details.started_ms == self.started_ms {
             details.on_purpose = details.on_purpose.max(self.on_purpose);
@@ -52,8 +52,8 @@ type Containers = BTreeMap<String, Kept>;
 #[derive(Debug)]
 pub struct Roster {
     path: PathBuf,
-    /// The containers that an earlier producer process stored in the file. Each is removed from this map
-    /// when this process handles it.
+    /// The containers that an earlier producer process stored in the file. A container is removed from this map when
+    /// the current process has found it again or has noticed that it is gone.
     before: Containers,
     written: Containers,
 }
@@ -68,13 +68,12 @@ impl Roster {
         Self { path, written: before.clone(), before }
     }
 
-    /// Removes and returns what an earlier process stored about a container.
+    /// Removes and returns the data that an earlier run of the producer saved about a container.
     pub fn take(&mut self, id: &str) -> Option<Kept> {
         self.before.remove(id)
     }
 
-    /// Removes and returns the containers that an earlier process stored, except those whose ids are in
-    /// `ids`.
+    /// Removes and returns the containers that an earlier run of the producer saved and whose ids are not in `ids`.
     pub fn take_missing(
         &mut self,
         ids: &HashSet<String>,
@@ -86,7 +85,8 @@ impl Roster {
         missing.into_iter()
     }
 
-    /// Writes the file if its contents have changed.
+    /// Saves the known containers in a file for the next producer process, if anything has changed since the last
+    /// write.
     pub fn write<'a>(&mut self, known: impl Iterator<Item = &'a Details>) {
         let mut all = self.before.clone();
         all.extend(known.map(|details| (details.id.clone(), Kept::new(details))));

@@ -1,7 +1,8 @@
 //! The parts of the container engine's replies that this program needs.
 //!
-//! Every field may be missing or null: Docker omits fields that do not apply, Podman omits more, and versions differ. A
-//! missing field becomes `None`, zero or empty. A reply is refused only if it has an entirely different type.
+//! Nearly every field may be missing or null: Docker omits fields that do not apply, Podman omits more, and versions
+//! differ. A missing field becomes `None`, zero or empty. A reply is refused if a field has the wrong JSON type, or if
+//! it lacks an essential field, such as `ApiVersion`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -73,10 +74,10 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// Returns whether the container may match the filter. If so, its details must be requested. The result
-    /// is always `true` if the list gives only the image's id, because the image's name is then unknown. A
-    /// container name with a second slash, such as `/db/web`, is ignored, because it names a link to the
-    /// container.
+    /// Returns whether the container may match the filter. If so, the caller must request its details from the
+    /// container engine. The result is always `true` if `image` is an id, because the image's name is then unknown. Of
+    /// the container's names, those with a second slash (`/db/web`) are not compared with the filter. They are aliases
+    /// that Docker's `--link` creates.
     #[must_use]
     pub fn may_fit(&self, filter: &Filter) -> bool {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
@@ -192,7 +193,7 @@ pub struct HostConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Event {
-    /// What happened.
+    /// The kind of event, such as `start` or `die`.
     #[serde(rename = "Action", deserialize_with = "lenient")]
     pub action: String,
     /// The container that the event concerns.
@@ -268,7 +269,7 @@ pub struct CpuUsage {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Throttling {
-    /// The number of periods of the CPU quota.
+    /// The number of elapsed periods. The CPU quota limits the container's CPU time in each period.
     #[serde(deserialize_with = "lenient")]
     pub periods: u64,
     /// The number of periods in which the container was paused because it had used up its CPU quota.

@@ -53,7 +53,7 @@ impl Topics {
         format!("info/{}", self.source)
     }
 
-    /// Returns the topic of the events.
+    /// Returns the topic of the container's events.
     #[must_use]
     pub fn events(&self) -> String {
         format!("events/{}", self.source)

@@ -86,7 +86,7 @@ const WHY_CHARS_MAX: usize = 300;
 
 const LIST: &str = "/containers/json?all=1";
 
-/// The ids of the containers that the container engine must measure, because their files are not visible to this
+/// The ids of the containers that the container engine must measure, because their cgroup files are not visible to this
 /// process.
 pub type Asked = std::rc::Rc<std::cell::RefCell<Vec<String>>>;
 
@@ -97,18 +97,19 @@ pub struct Watcher<'a> {
     measure_every: Duration,
     news: Sender<News>,
     asked: Asked,
-    /// The known containers, each with the state in its last description.
+    /// For each known container, the state (such as `running`) that the container engine last reported.
     described: HashMap<String, String>,
-    /// The ids of the containers for which a request to the container engine failed. Each container is logged once.
+    /// The ids of the containers for which a request to the container engine failed. Only the first failure for each
+    /// container is logged.
     passed_over: HashSet<String>,
     /// The requests that wait for a reply in the background.
     asking: JoinSet<EngineAnswer>,
     /// The containers that have an unanswered request in the background. Each entry holds the container's events that
     /// arrived after the request was sent.
     aside: HashMap<String, Vec<Happening>>,
-    /// The number of requests about containers that timed out since the last reply.
+    /// How many requests about containers have timed out since the container engine last replied.
     slow: u32,
-    /// The number of requests about containers that were answered.
+    /// How many requests about containers the container engine has answered.
     heard: u64,
     /// The time of the newest event, in Unix nanoseconds of the container engine's clock.
     newest_event: Option<u64>,
@@ -242,9 +243,9 @@ impl<'a> Watcher<'a> {
         for _ in 0..PAST_EVENTS_MAX {
             let Ok(event) = timeout(QUIET, events.next()).await else { break };
             let event = event?;
-            // The stream repeats the newest event that was already handled, so that event is skipped by its
-            // timestamp. Timestamps are compared nowhere else, because a container engine reports simultaneous
-            // events in any order, and its clock may be set back.
+            // A reopened event stream repeats the last event that was already handled. The repeat is skipped, because
+            // its timestamp is not later than that event's (`told`). Timestamps are compared nowhere else, because a
+            // container engine reports simultaneous events in any order, and its clock may be set back.
             if Some(event.nanos()) > told {
                 self.heard_of(engine, &event).await?;
             }
@@ -277,7 +278,7 @@ impl<'a> Watcher<'a> {
         Ok(())
     }
 
-    /// Passes on an event without a description of its container.
+    /// Passes on a container's event without first requesting the container's details from the engine.
     async fn untold(&mut self, id: &str, happening: Happening) {
         self.described.remove(id);
         self.pass_on(News::Happened(id.to_owned(), happening)).await;
@@ -295,7 +296,8 @@ impl<'a> Watcher<'a> {
         }
         let patience = match self.passed_over.contains(id) {
             _ if self.aside.len() >= ASIDE_MAX => Duration::MAX,
-            // An earlier request about this container failed, so do not wait for the reply to this one.
+            // An earlier request about this container failed. So the new request runs in the background, and this
+            // function does not wait for its reply.
             true => Duration::ZERO,
             false => PATIENCE,
         };
@@ -311,8 +313,8 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    /// Handles the reply to a request that was waiting in the background, and then the container's events that arrived
-    /// after the request.
+    /// Handles the container engine's reply to a background request about a container. Then handles the container's
+    /// events that were held back during the request.
     async fn late(
         &mut self,
         engine: &Arc<Engine>,
@@ -388,10 +390,11 @@ impl<'a> Watcher<'a> {
         let mut ids: HashSet<String> = listed.iter().map(|one| one.id.clone()).collect();
         self.described.retain(|id, _| ids.contains(id));
         self.passed_over.retain(|id| ids.contains(id));
-        // Containers with an unanswered request are added to the list, so that they are not treated as removed.
+        // `aside` holds the containers about which the engine has not yet answered a request. They are added to `ids`,
+        // so that they are not treated as removed.
         ids.extend(self.aside.keys().cloned());
-        // The list of container ids is reported before the details of new containers, because a new container may
-        // have the name of a removed container.
+        // `ids` tells the receiver which containers were removed. It is sent before the details of new containers,
+        // because a new container may reuse the name of a removed one.
         self.pass_on(News::Listed(ids)).await;
         // If there are too many containers, running ones have priority over those that have ended but were not removed.
         let running = listed.iter().filter(|one| one.state == RUNNING).count();
@@ -402,8 +405,9 @@ impl<'a> Watcher<'a> {
             fits
         });
         listed.truncate(CONTAINERS_MAX + 1);
-        // The oldest container is described first. If it was renamed, it must release its old name before a
-        // newer container can be reported under that name.
+        // `listed` begins with the newest container. It is reversed, so that the oldest container is described first.
+        // An older container may have been renamed, and the producer must learn this before it can report a newer
+        // container under the old name.
         for one in listed.iter().rev() {
             if self.described.get(&one.id) != Some(&one.state) {
                 self.ask(engine, &one.id, EngineQuestion::Describe(None)).await?;
@@ -412,7 +416,7 @@ impl<'a> Watcher<'a> {
         Ok(listed.len())
     }
 
-    /// Requests measurements from the container engine for the containers whose files are not visible to this process.
+    /// Asks the container engine to measure the containers whose cgroup files are not visible to this process.
     async fn measure(&mut self, engine: &Arc<Engine>) -> Result<(), EngineError> {
         let asked = self.asked.borrow().clone();
         for id in asked {

@@ -27,14 +27,14 @@ pub enum Layout {
     V1,
     /// One mount for all controllers.
     V2,
-    /// Controllers in version 1, and an additional empty version 2.
+    /// The controllers are mounted as in version 1. A version 2 hierarchy without controllers is mounted too.
     Hybrid,
     /// No visible control groups.
     Absent,
 }
 
 impl Layout {
-    /// Returns the name for the log.
+    /// Returns the name of the layout, for log messages.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -75,9 +75,9 @@ pub struct Groups {
     pub container: bool,
     /// The group that counts the used CPU time.
     pub cpuacct: Option<Group>,
-    /// The group with the CPU limits.
+    /// The control group that holds the CPU limits.
     pub cpu: Option<Group>,
-    /// The group with the memory use and its limit.
+    /// The control group that holds the memory use and the memory limit.
     pub memory: Option<Group>,
     /// The group that counts disk traffic (`io` in version 2).
     pub blkio: Option<Group>,
@@ -126,7 +126,7 @@ fn layout(mounts: &[Mount<'_>]) -> Layout {
 /// A line of mountinfo that mounts control groups.
 struct Mount<'a> {
     v1: bool,
-    /// The group that is the root of the mount.
+    /// The path of the control group that appears at the mount point.
     top: String,
     point: PathBuf,
     options: &'a str,

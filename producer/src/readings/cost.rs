@@ -108,7 +108,8 @@ mod tests {
         ]);
         let mut reader = CostReader::new(tree.root());
         assert_eq!(reader.read(at(0), [8, 9]).expect("read"), None);
-        // Process 8 has ended after 110 ticks, and process 9 was started.
+        // Process 8 has ended after 110 ticks of CPU time, which now appear in its parent's `stat` (60 + 50). Process 9
+        // was started.
         tree.remove("/proc/8/stat");
         tree.put("/proc/self/stat", &stat([20, 10, 60, 50]));
         tree.put("/proc/9/stat", &stat([4, 1, 0, 0]));

@@ -115,7 +115,8 @@ impl CpuReader {
 #[must_use]
 pub fn quota_cpus(root: &Root, group: &Group) -> Option<f64> {
     let quota = |folder: &Path| -> Option<Option<f64>> {
-        // The root group of a hierarchy has no file with a quota.
+        // A folder without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
+        // through the parent folders.
         let text = match group {
             Group::V1(_) => {
                 let read = |file| root.read(folder.join(file)).ok();

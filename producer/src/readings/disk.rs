@@ -27,9 +27,9 @@ const DISKSTATS: &str = "/proc/diskstats";
 /// documentation, block/stat).
 const SECTOR_BYTES: u64 = 512;
 
-/// The index of the bytes read in a device's counters.
+/// The position of the "bytes read" counter in a device's array of counters.
 pub const READ: usize = 0;
-/// The index of the bytes written in a device's counters.
+/// The position of the "bytes written" counter in a device's array of counters.
 pub const WRITTEN: usize = 1;
 
 /// Bytes read and written, by device.
@@ -41,13 +41,14 @@ pub struct DiskReader {
     group: Option<Group>,
     container: bool,
     counters: Counters<2>,
-    /// `None` if the user does not want the file system at `/` (or `/var`) to be measured.
+    /// Used to measure how full the main file system is (the one at `/`, or at `/var`). `None` if it is not to be
+    /// measured.
     disks: Option<Disks>,
 }
 
 impl DiskReader {
-    /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
-    /// machine.
+    /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
+    /// Otherwise it measures the machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups, disks: Disks) -> Self {
         let is_wanted = disks.home().is_some_and(|(point, _)| disks.wants(point));
@@ -95,7 +96,8 @@ pub fn sample(now: Moment, rates: Rates<2>) -> Sample {
         .with("written_bytes", rates.total[WRITTEN])
 }
 
-/// Returns the bytes read and written by device, or `None` if the control group does not count disk use.
+/// Returns the number of bytes read and written for each device, or `None` if the control group does not count disk
+/// use.
 fn group_bytes(root: &Root, group: &Group) -> Result<Option<Devices>, ReadError> {
     let Some(path) = group_file(root, group) else { return Ok(None) };
     Ok(Some(parse(group, &root.read(path)?)))
@@ -105,7 +107,7 @@ fn group_bytes(root: &Root, group: &Group) -> Result<Option<Devices>, ReadError>
 /// such file.
 #[must_use]
 pub fn group_file(root: &Root, group: &Group) -> Option<PathBuf> {
-    // The recursive file is missing on kernels before 4.17.
+    // The file whose name ends in `_recursive` does not exist before Linux 4.17.
     let files: &[&str] = match group {
         Group::V1(_) => {
             &["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes"]
@@ -115,7 +117,7 @@ pub fn group_file(root: &Root, group: &Group) -> Option<PathBuf> {
     files.iter().map(|file| group.folder().join(file)).find(|path| root.has(path))
 }
 
-/// Parses the bytes read and written by device from the text of a [`group_file`].
+/// Parses the text of a [`group_file`]. Returns the bytes read and written for each device.
 #[must_use]
 pub fn parse(group: &Group, text: &str) -> Devices {
     match group {
@@ -185,10 +187,9 @@ fn machine_bytes(root: &Root) -> Result<Devices, ReadError> {
         .collect())
 }
 
-/// Returns whether a device is a whole disk, whose traffic is counted. Partitions are excluded: they are
-/// recognized because they have no folder directly in `/sys/block`, only one inside their disk's folder.
-/// Devices that are built from other devices are excluded too: they are recognized by the entries in
-/// their folder `slaves`.
+/// Returns whether a device is a whole disk. Only the traffic of whole disks is counted. A whole disk has a folder
+/// directly in `/sys/block`, whereas a partition's folder is inside that of its disk. A device that is built from other
+/// devices is not a whole disk either. It lists those devices in its folder `slaves`.
 fn is_whole_disk(root: &Root, device: &str) -> bool {
     const NO_DISKS: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
     let numbered = |kind: &str| {
@@ -318,7 +319,7 @@ mod tests {
         tree.put("/proc/diskstats", &stats(10));
         check(
             reader.read(at(1)).expect("read"),
-            // sda and nvme0n1, 10 sectors each.
+            // Only sda and nvme0n1 count. Each has read 10 sectors of 512 bytes.
             10_240.0,
             [
                 ("read_bytes_s", 10_240.0),

@@ -7,9 +7,9 @@
 //! `metrics/docker/{producer}/disk/fs/{mount point}`.
 //!
 //! Some systems (Fedora CoreOS, OpenShift, live systems) run from an image: their root is read-only and has no free
-//! block. Such systems write their data to `/var`, so `/var` is then part of the `disk` sample. A container with a
-//! read-only root has free blocks, so its root is not taken for an image. The `disk` sample then describes the disk on
-//! which the container's root is stored.
+//! block. Such systems write their data to `/var`, so `/var` is then part of the `disk` sample. A container's root may
+//! be read-only too, but it has free blocks and so is not mistaken for an image. In such a container, the `disk` sample
+//! describes the disk that holds the container's root.
 //!
 //! `--host-root` names the folder where the host's files are mounted in the producer's container. The host's mounts are
 //! then listed instead of the container's. A mount can be measured if it is visible below that folder, for example
@@ -69,7 +69,7 @@ pub struct Choice {
     /// The patterns to include. If there are any, a file system must match one of them, and the default selection does
     /// not apply.
     pub include: Vec<Pattern>,
-    /// The patterns to exclude.
+    /// A file system that matches one of these patterns is not measured.
     pub exclude: Vec<Pattern>,
 }
 
@@ -92,7 +92,7 @@ struct Mount {
     point: String,
     kind: String,
     source: String,
-    /// Whether this mount shows all of the file system.
+    /// Whether this mount shows the whole file system, and not only a subfolder as a bind mount may.
     is_whole: bool,
     /// Whether this mount can be written to.
     is_writable: bool,
@@ -165,7 +165,8 @@ impl Disks {
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
-        // In a container, the host's mounts are those of the host's first process.
+        // In a container, `/proc/self` lists the container's mounts. So if the host's file tree is mounted at
+        // `self.host`, the mounts of the host's process 1 are read instead.
         let process = if self.host == Root::system() { "self" } else { "1" };
         let text = self.host.read(format!("/proc/{process}/mountinfo"))?;
         Ok(text.lines().filter_map(Mount::parse).collect())
@@ -173,8 +174,8 @@ impl Disks {
 }
 
 impl Choice {
-    /// Whether a mount is measured. `usually` says whether the mount is measured by default. It applies only if
-    /// the user gave no include patterns.
+    /// Whether a mount is measured. `usually` says whether the mount is measured by default. This default is ignored if
+    /// the user gave include patterns.
     fn takes(&self, mount: &Mount, usually: bool) -> bool {
         let is_included = if self.include.is_empty() { usually } else { mount.fits(&self.include) };
         is_included && !mount.fits(&self.exclude)
@@ -183,10 +184,10 @@ impl Choice {
 
 type SpaceReceiver = Receiver<Option<Space>>;
 
-/// Measures the file systems that have their own topics.
+/// Measures individual file systems, each of which is reported under a topic of its own.
 pub struct FileSystems {
     disks: Disks,
-    /// The requests to file systems that may block, by mount point.
+    /// For each mount point whose file system may block, the pending request for its disk usage.
     asked: BTreeMap<String, SpaceReceiver>,
 }
 
@@ -220,8 +221,8 @@ impl FileSystems {
         Ok(samples.collect())
     }
 
-    /// Measures a file system. If the request may block, it runs in the background, and the function returns the result
-    /// of the previous request.
+    /// Measures a file system. If the file system is not on a local disk, measuring may block. The measurement then
+    /// runs in the background, and the function returns the result of the previous measurement.
     fn ask(&mut self, mount: &Mount) -> Option<Space> {
         let path = self.disks.host.path(Path::new(&mount.point));
         if mount.is_on_disk() {
@@ -244,8 +245,8 @@ impl FileSystems {
     }
 }
 
-/// Returns how full the file system at the mount point `path` is. Returns `None` if the mount is not visible
-/// to this process, because `path` then belongs to the file system of its parent folder.
+/// Returns how full the file system at the mount point `path` is. Returns `None` if the mount is not visible to this
+/// process. Measuring `path` would then give the values of its parent folder's file system.
 fn visible(path: &Path) -> Option<Space> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let above = path.parent().map(device);
@@ -299,7 +300,8 @@ fn unescape(text: &str) -> String {
         .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
 }
 
-/// Returns the mounts to measure in addition to the one at `home`, in the order of their mount points.
+/// Returns the mounts to measure, sorted by mount point. The file system mounted at `home` is left out, because it is
+/// already reported in the machine's `disk` topic.
 fn choose(mounts: Vec<Mount>, home: Option<&str>, choice: &Choice) -> Vec<Mount> {
     // A later mount hides an earlier one at the same point.
     let at = mounts.iter().enumerate().map(|(at, mount)| (mount.point.clone(), at));

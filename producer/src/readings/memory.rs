@@ -100,10 +100,10 @@ pub fn has_swap(root: &Root) -> bool {
     root.read("/proc/swaps").is_ok_and(|text| text.lines().count() > 1)
 }
 
-/// Returns the memory limit of a control group, in bytes: the lowest of its own limit, the limits of the
-/// groups above it, and the machine's memory. If a group has no limit, its limit file contains "max" in
-/// cgroup version 2, which does not parse as a number. In version 1, the file then contains a number that
-/// exceeds any machine's memory. The root group of a hierarchy has no limit file.
+/// Returns the memory limit of a control group, in bytes: the lowest of its own limit, the limits of the groups above
+/// it, and the machine's memory. In cgroup version 2, the limit file of an unlimited group contains "max", which does
+/// not parse as a number. In version 1, it contains a number that exceeds any machine's memory. The root group of a
+/// hierarchy has no limit file.
 #[must_use]
 pub fn limit_bytes(root: &Root, group: &Group, machine_bytes: u64) -> u64 {
     let file = match group {

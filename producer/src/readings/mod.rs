@@ -10,7 +10,7 @@
 //! The other containers of a container engine are measured by the same rules, from files that are kept open
 //! ([`mod@file`], [`crate::docker`]). [`cost`] measures the producer itself.
 //!
-//! [`file_systems`] measures how full disks are, for a separate process, the disk collector.
+//! [`file_systems`] measures how full disks are. It is used by the disk collector, which is a separate process.
 //!
 //! Values are not smoothed. Each one describes the time since the last measurement.
 
@@ -63,8 +63,8 @@ pub enum ReadError {
     },
 }
 
-/// The root of the file tree to read: `/`, the folder where the host's files are mounted in a container, or a test's
-/// folder.
+/// The root of the file tree to read. This is normally `/`. In a container it can be the folder where the host's files
+/// are mounted, and in a test it is the test's folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Root(PathBuf);
 
@@ -75,7 +75,7 @@ impl Root {
         Self(PathBuf::from("/"))
     }
 
-    /// Returns the file tree below `folder`.
+    /// Returns a root that treats `folder` as `/`.
     #[must_use]
     pub fn at(folder: &Path) -> Self {
         Self(folder.to_owned())
@@ -87,8 +87,8 @@ impl Root {
         self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
     }
 
-    /// Returns the host name from `/etc/hostname` below this root. Returns `None` if this root is `/`, and not
-    /// a folder in which a host's files are mounted.
+    /// Returns the host name from `/etc/hostname` below this root. Returns `None` if this root is `/`, which means that
+    /// the host's files are not mounted in a separate folder.
     #[must_use]
     pub fn host_name(&self) -> Option<String> {
         if self.0 == Path::new("/") {
@@ -129,7 +129,8 @@ impl Root {
     /// When the file does not exist, may not be read, or is not text.
     pub fn read(&self, absolute: impl AsRef<Path>) -> Result<String, ReadError> {
         let path = self.path(absolute.as_ref());
-        // The kernel's files report no size, so the standard library would start with reads of 32 bytes.
+        // The buffer is allocated in advance, because the kernel's files report no size. `read_to_string` would
+        // otherwise start with reads of only 32 bytes.
         let mut text = String::with_capacity(FILE_BYTES);
         let read = File::open(&path).and_then(|mut file| file.read_to_string(&mut text));
         read.map(|_| text).map_err(|source| ReadError::Unreadable { path, source })

@@ -1,12 +1,12 @@
 //! Network: bytes received and sent per second.
 //!
 //! `/proc/self/net/dev` shows the network namespace of this process: a container's own interfaces inside of a
-//! container, and the machine's outside. If the host's files are mounted, the file of the host's first process is read,
-//! because it shows the host's interfaces.
+//! container, and the machine's outside. If the host's files are mounted in the container, `net/dev` of the host's
+//! process 1 is read instead, because that file shows the host's interfaces.
 //!
 //! In a container, all interfaces except the loopback count. On a machine, only interfaces with a device (a network
-//! card) count. Data that a container sends passes its virtual interface, a bridge and a device, and would otherwise
-//! count several times.
+//! card) count. Otherwise the data that a container sends would count several times, because it passes the container's
+//! virtual interface, a bridge and a device.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -41,13 +41,13 @@ pub struct NetworkReader {
     root: Root,
     dev: &'static str,
     is_machine: bool,
-    /// Whether each interface of the machine belongs to a device.
+    /// For each network interface of the machine, whether it has a device (a network card).
     has_device: HashMap<String, bool>,
     counters: Counters<{ FIELDS.len() }>,
 }
 
 impl NetworkReader {
-    /// Creates a reader. It measures the container if the control groups in `groups` belong to a container.
+    /// Creates a reader. If the control groups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the machine.
     #[must_use]
     pub fn new(root: Root, groups: &Groups) -> Self {
@@ -83,7 +83,8 @@ impl NetworkReader {
             let look_up = |name| self.root.has(&Path::new(INTERFACES).join(name).join("device"));
             self.has_device = interfaces.keys().map(|name| (name.clone(), look_up(name))).collect();
         }
-        // Some virtual machines have no interface with a device. On such a machine, all interfaces are kept.
+        // Some virtual machines have no interface that is backed by a network card. On such a machine, all interfaces
+        // are kept.
         if self.has_device.values().any(|has| *has) {
             interfaces.retain(|name, _| self.has_device.get(name) == Some(&true));
         }

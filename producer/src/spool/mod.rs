@@ -47,8 +47,8 @@ pub const SEGMENT_SPAN_MAX: u64 = 4000;
 /// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
 /// memory at once.
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
-/// The minimum size that a segment file may reach before a new file is started. Without this minimum, a small
-/// spool would use one file per sample.
+/// The smallest size limit for a segment file. The limit is a fraction of the spool's capacity, so without this minimum
+/// a small spool would start a new file for each sample.
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
 /// The minimum number of segment files in a full spool. Deleting one file therefore removes at most about an eighth of
 /// the samples.
@@ -118,13 +118,14 @@ struct Segment {
 pub struct Evicted {
     /// The last sequence number in the deleted file.
     pub last: u64,
-    /// The number of lost records that had not been handed out for sending.
+    /// The number of records in the deleted file that had not yet been loaded for sending. They are lost.
     pub unloaded: u64,
 }
 
 impl Spool {
-    /// Opens or creates the folder and finds the files (segments) that an earlier process left. Segments of release 0.1
-    /// name no sender and are assigned to `sender_before`.
+    /// Opens or creates the folder and finds the files (segments) that an earlier process left. A segment's file name
+    /// includes the sender name (producer id) of its records. Files of release 0.1 lack that name, so `sender_before`
+    /// is used for them.
     ///
     /// # Errors
     /// When another process uses the folder, or the folder cannot be used.
@@ -187,7 +188,7 @@ impl Spool {
     }
 
     /// Adds a record after all others. Deletes the oldest files (segments) if there is no room. [`Self::take_evicted`]
-    /// returns the deleted ones.
+    /// returns the deleted files.
     ///
     /// # Errors
     /// When the record cannot be written. The spool then continues with a new segment.
@@ -224,7 +225,8 @@ impl Spool {
         let frames: Vec<u8> = records.iter().flat_map(frame).collect();
         self.make_room(frames.len() as u64);
         let at = self.segments.partition_point(|segment| segment.first < first.sequence);
-        // The open writer must belong to the newest file, so it is closed before a newer file is added.
+        // `self.writer` must always belong to the newest file. If the new file will be the newest, that writer is
+        // closed first.
         if at == self.segments.len() {
             self.close();
         }
@@ -246,8 +248,8 @@ impl Spool {
         std::mem::take(&mut self.evicted)
     }
 
-    /// Returns the records of the oldest file that was not handed out for sending yet, or an empty list if there is
-    /// none.
+    /// Loads the oldest file that has not been loaded yet, and returns its records for sending. Returns an empty list
+    /// if there is no such file.
     pub fn load_next(&mut self) -> Vec<Outgoing> {
         while let Some(at) = self.segments.iter().position(|segment| !segment.loaded) {
             if at + 1 == self.segments.len() {
@@ -296,8 +298,9 @@ impl Spool {
             let path = self.folder.join(file_name(segment.first, to));
             match fs::rename(&segment.path, &path) {
                 Ok(()) => segment.path = path,
-                // The rename failed, so the file keeps the old sender name. After a restart, brokers may
-                // therefore store some of its records a second time.
+                // The rename failed, so the file's name still contains the old sender name (the producer id by which
+                // brokers recognize repeats). After a restart, brokers may therefore store some of the file's records a
+                // second time.
                 Err(error) => warn!("{} cannot be renamed: {error}", segment.path.display()),
             }
             segment.sender = to.clone();
@@ -355,12 +358,13 @@ impl Spool {
     }
 }
 
-/// Returns the file name of a segment. Every sequence fits into twenty digits, so the names sort like the numbers.
+/// Returns the file name of a segment. The sequence number is padded to twenty digits, so that names sort in numeric
+/// order.
 fn file_name(first: u64, sender: &str) -> String {
     format!("{first:020}.{sender}.{EXTENSION}")
 }
 
-/// Returns the sender in the name of a segment file.
+/// Returns the sender name (the producer id for the file's records) that is part of a segment file's name.
 fn sender_of(path: &Path) -> Option<Arc<str>> {
     let (_, sender) = path.file_stem()?.to_str()?.split_once('.')?;
     Some(sender.into())

@@ -61,8 +61,8 @@ pub(super) fn frame(record: &Outgoing) -> Vec<u8> {
         Vec::with_capacity(12 + record.topic.len() + record.key.len() + record.payload.len());
     body.extend_from_slice(&record.sequence.to_be_bytes());
     for text in [&record.topic, &record.key] {
-        // Topics and keys have at most 255 bytes. A longer one would be truncated, but the record would still be
-        // readable.
+        // Topics and keys have at most 255 bytes, so the length fits into a `u16`. If it did not, `text` would be
+        // truncated, and the record would still be readable.
         let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
         body.extend_from_slice(&length.to_be_bytes());
         body.extend_from_slice(&text.as_bytes()[..usize::from(length)]);
@@ -85,7 +85,8 @@ pub(super) struct Content {
     pub(super) damaged_bytes: usize,
 }
 
-/// Reads a segment file. `sender` is the sender name of its records, which the file itself does not contain.
+/// Reads a segment file. `sender` is the unique name of the producer process that numbered the records. It must be
+/// passed in because the file's content does not include it.
 pub(super) fn read(path: &Path, sender: &Arc<str>) -> io::Result<Content> {
     let bytes = std::fs::read(path)?;
     let mut records = Vec::new();

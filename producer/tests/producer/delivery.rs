@@ -182,8 +182,8 @@ fn every_sample_of_a_gap_arrives_once_in_order_and_late() {
     wait_for_after(&broker, gap_until + 2 * 5000);
     check_all_once(&broker.records(), 1);
     check_no_hole(&broker, gap_until + 2 * 5000);
-    // The first samples of the gap are not checked. They may have been sent before the producer
-    // noticed that the connection was lost, and are then not marked as late.
+    // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
+    // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
     let of_gap: Vec<_> = broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
     assert!(of_gap.len() > 60, "{} samples in 4.8 s", of_gap.len());

@@ -389,8 +389,8 @@ fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     let first = scene.wait_for(topic, |_| true);
     let both_given_up = |log: &str| log.matches("a container is skipped").count() == 2;
     assert!(!both_given_up(&producer.log()), "other containers had to wait: {}", producer.log());
-    // The producer reports the event of the container `half` only after it has given up its request
-    // about this container. It reports the events of other containers at once.
+    // The request for the measurements of container `bbbb` (named `half`) hangs. The producer reports this container's
+    // event only after that request has timed out. It reports the events of other containers at once.
     let nanos = 4_000_000_000_000_000_000;
     engine.tell(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
     engine.tell(&event("oom", ID, nanos + 1, &json!({})));

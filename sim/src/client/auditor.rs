@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use super::connection::{Connection, Lost};
 use super::{KEYS, Kit, key_name, topic_name};
 
-/// A description of what the audit is waiting for. It is reported if the audit does not end in time.
+/// A description of what the audit (the final check of all replicas) is waiting for. It is reported if the audit does
+/// not end in time.
 pub type Audit = Arc<Mutex<String>>;
 
 /// The maximum number of records in one FETCH of the audit.
@@ -73,7 +74,7 @@ fn say(waits_for: &Audit, text: String) {
     *waits_for.lock() = text;
 }
 
-/// Sends one record for each key through `broker`.
+/// Sends one marker record (probe) for each of the simulation's record keys through `broker`.
 async fn probe(kit: &mut Kit, broker: u64) -> Result<(), Lost> {
     let mut connection = Connection::to(kit, broker).ok_or(Lost)?;
     for key in 1..=KEYS {

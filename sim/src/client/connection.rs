@@ -28,7 +28,7 @@ pub struct Connection {
     stream: DuplexStream,
     cutter: LineCutter,
     waiting: VecDeque<Bytes>,
-    /// The number of the broker.
+    /// The id of the broker.
     pub broker: u64,
     /// How many times the broker had been started when the connection was opened.
     pub life: u32,
@@ -47,7 +47,7 @@ impl Connection {
         Self::to(kit, broker)
     }
 
-    /// Connects to the broker with the number `broker`.
+    /// Connects to the broker with the id `broker`.
     pub fn to(kit: &Kit, broker: u64) -> Option<Self> {
         let (stream, life) = kit.gates.connect(broker)?;
         Some(Self {
@@ -216,9 +216,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the start and end offsets of the partitions as this broker knows them, or `None` if it refuses. Reports
-    /// the end offsets to the test oracle. A broker that cannot reach a majority answers CLUSTER from its own data, so
-    /// the end offsets may be out of date but are never wrong.
+    /// Returns the start and end offsets of the partitions as this broker knows them, or `None` if the broker refuses
+    /// the CLUSTER command. Reports the end offsets to the test oracle. A broker that cannot reach a majority answers
+    /// from its own data, so the end offsets may be out of date, but they are never too high.
     pub async fn ends(
         &mut self,
         kit: &Kit,

@@ -14,7 +14,7 @@ use super::{Kit, topic_name};
 /// The settings of a consumer.
 #[derive(Debug, Clone)]
 pub struct Consumer {
-    /// The number of the consumer.
+    /// The number that identifies the consumer.
     pub number: u32,
     /// The topics that the consumer reads, each with its own subscription; `None` for one subscription to all topics.
     pub topics: Option<Vec<u16>>,
@@ -35,7 +35,7 @@ struct Session {
     /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by answering a PING
     /// with a PONG.
     acked: Vec<(PartitionId, Offset)>,
-    /// The PINGs without an answer: each token, with the acknowledgements that its PONG will confirm.
+    /// The unanswered PINGs. Each item holds the token of a PING, and the acknowledgements that its PONG will confirm.
     asked: Vec<(u64, Vec<(PartitionId, Offset)>)>,
     tokens: u64,
 }
@@ -58,8 +58,8 @@ pub async fn consume(consumer: Consumer, mut kit: Kit) {
             asked: Vec::new(),
             tokens: 0,
         };
-        // The error is ignored. However the session ends, the consumer treats an acknowledgement as
-        // unconfirmed unless the broker has confirmed it with a PONG.
+        // The error is ignored, because it does not matter why the session ended. However it ends, an ACK counts as
+        // confirmed only if the broker has answered a later PING.
         let _ = session.run().await;
         kit.dice = session.kit.dice;
         kit.pause_ms(10, 500).await;
@@ -140,7 +140,8 @@ impl Session {
         *highest = (*highest).max(seen.offset);
     }
 
-    /// Acknowledges the records that have arrived, and usually asks whether the acknowledgements are stored.
+    /// Acknowledges the records that have arrived. Two times out of three, also sends a PING, whose answer confirms
+    /// that the acknowledgements are stored.
     async fn acknowledge(&mut self) -> Result<(), Lost> {
         if !self.consumer.persistent {
             return Ok(());

@@ -30,13 +30,14 @@ use crate::teller::Teller;
 /// The number of topics. Their names are `t/0`, `t/1` and so on.
 pub const TOPICS: u16 = 4;
 
-/// The number of keys, not counting the empty one. Their names are `k1`, `k2` and so on; number 0 is the empty key.
+/// The number of different record keys, not counting the empty key. Key 1 is `k1`, key 2 is `k2`, and so on. Key 0 is
+/// the empty key.
 pub const KEYS: u32 = 12;
 
 /// The phase of a simulation, as clients see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Clients produce, consume and read.
+    /// The normal phase: producers send new records, while the other clients consume and read them.
     Load,
     /// Producers send no new records. They only resend records whose result is still unknown.
     Drain,
@@ -101,7 +102,7 @@ fn topic_name(topic: u16) -> String {
     format!("t/{topic}")
 }
 
-/// The text of a key.
+/// Returns the record key with the id `key`, such as `k7`. Id 0 stands for the empty key.
 fn key_name(key: u32) -> String {
     if key == 0 { String::new() } else { format!("k{key}") }
 }

@@ -17,13 +17,13 @@ const PIPELINE_MAX: u64 = 24;
 /// The settings of a producer.
 #[derive(Debug, Clone)]
 pub struct Producer {
-    /// The number of the producer.
+    /// The number that identifies the producer.
     pub number: u32,
     /// Whether the producer sends records with PRODUCE_ONCE, and repeats them if their result is unknown.
     pub once: bool,
 }
 
-/// A record that has no answer yet, or that can be sent again.
+/// A record that was sent. It is kept while it waits for the broker's answer, or so that it can be sent again.
 #[derive(Debug, Clone, Copy)]
 struct Pending {
     record: RecordId,

@@ -31,7 +31,8 @@ async fn look_around(
     for _ in 0..kit.dice.between(1, 10) {
         let Some(ends) = connection.ends(kit).await? else { return Ok(()) };
         for (partition, start, _) in ends {
-            // The reader usually continues at its last position, and sometimes goes back to an earlier one.
+            // The reader usually continues where it stopped in the partition. Sometimes it goes back to an earlier
+            // offset.
             let place = places.entry(partition).or_insert(start);
             if kit.dice.once_in(8) {
                 *place = Offset(kit.dice.between(start.0, place.0.max(start.0)));

@@ -11,7 +11,7 @@ use crate::trace::Trace;
 
 type CallResult = Result<Bytes, PeerError>;
 
-/// The calls that are in progress.
+/// The calls (requests from one broker to another) that are in progress.
 #[derive(Default)]
 pub(crate) struct Calls {
     /// The messages and answers in transit, ordered by the time when they are due, then by the time when they were
@@ -38,7 +38,7 @@ enum Packet {
 }
 
 impl Inner {
-    /// Sends a call.
+    /// Sends a call (a request to another broker), and returns a receiver for its answer.
     pub(super) fn send_call(
         &mut self,
         message: Envelope,
@@ -130,7 +130,7 @@ impl Inner {
         Some(Delivery::Call { id, to, message })
     }
 
-    /// Sends the answer to a call back.
+    /// Sends the answer to call `id` back to the calling broker.
     fn answer_call(&mut self, id: u64, answer: CallResult, now_us: u64) {
         let Some(waiting) = self.calls.waiting.get(&id) else { return };
         let (from, to, key) = (waiting.from, waiting.to, (waiting.kind, waiting.group));

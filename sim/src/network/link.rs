@@ -9,12 +9,12 @@ pub struct Link {
     pub is_cut: bool,
     /// The shortest delay.
     pub delay_us_min: u64,
-    /// The longest delay of a message that is not late.
+    /// The longest normal delay of a message. A few messages are delayed further (see `late_once_in`).
     pub delay_us_max: u64,
     /// Each message is late with a probability of 1 in `late_once_in`; 0 means never. A late message is delayed by up
     /// to [`Self::late_us_max`], so that later messages can overtake it.
     pub late_once_in: u64,
-    /// The longest delay of a late message.
+    /// The longest delay of a message that is chosen to arrive late, in microseconds.
     pub late_us_max: u64,
     /// Each call or answer is lost with a probability of 1 in `lost_once_in`; 0 means never.
     pub lost_once_in: u64,
@@ -50,7 +50,7 @@ impl Link {
         happens(self.lost_once_in, dice)
     }
 
-    /// Whether the next call arrives twice.
+    /// Decides at random whether the next request is delivered twice.
     pub fn doubles(&self, dice: &mut Dice) -> bool {
         happens(self.doubled_once_in, dice)
     }

@@ -131,12 +131,12 @@ impl Net {
             inner.break_streams_of(broker, now_us);
             gone
         };
-        // The broker's entry is dropped only after the lock is released. The entry may hold streams, and dropping a
-        // stream takes the same lock.
+        // `gone`, the broker's entry in `stations`, is dropped only after the lock is released. It may hold streams,
+        // and dropping a stream takes the same lock.
         drop(gone);
     }
 
-    /// Stops a broker, or lets it continue.
+    /// Marks a broker as paused (as by SIGSTOP) or as running again. A paused broker receives no messages.
     pub fn stop(&self, broker: u64, is_stopped: bool) {
         if let Some(station) = self.inner.lock().stations.get_mut(&broker) {
             station.is_stopped = is_stopped;
@@ -160,7 +160,7 @@ impl Net {
         self.inner.lock().link(from, to)
     }
 
-    /// Returns the counts of deliveries so far.
+    /// Returns how many messages have arrived, been lost or been duplicated so far, and how many streams broke.
     #[must_use]
     pub fn carried(&self) -> Carried {
         self.inner.lock().carried
@@ -220,7 +220,7 @@ impl Inner {
     }
 }
 
-/// Writes a message to the trace.
+/// Records a message between brokers in the simulation's trace of events.
 fn note(trace: &Trace, what: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
     let numbers = [message.from, message.to, u64::from(message.group), u64::from(message.kind)];

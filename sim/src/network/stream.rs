@@ -61,7 +61,7 @@ struct Stream {
     cut_since_us: Option<u64>,
 }
 
-/// A stream that has reached its receiver.
+/// A newly opened stream, ready to be passed to the receiving broker.
 pub(crate) struct Opened {
     id: u64,
     to: u64,
@@ -158,7 +158,7 @@ impl Net {
     }
 }
 
-/// Sends the sender's messages through the stream.
+/// Sends `messages` through the simulated stream `id`, with at most `WINDOW` of them in transit.
 async fn pump(net: Net, id: u64, mut messages: BoxStream<'static, Envelope>) {
     let window = Arc::new(Semaphore::new(WINDOW));
     while let Ok(permit) = window.clone().acquire_owned().await {

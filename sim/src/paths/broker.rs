@@ -66,7 +66,8 @@ impl Broker {
     }
 }
 
-/// Returns a function that opens logs. A task of the runtime writes to a log as soon as there is data to write.
+/// Returns a function that opens logs. Each log's writer runs as a tokio task, which is woken as soon as there is data
+/// to write.
 fn open_log(disk: MemoryDisk, clock: SharedClock) -> OpenLog {
     Arc::new(move |dir, options| {
         let work = Arc::new(Notify::new());

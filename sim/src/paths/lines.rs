@@ -15,8 +15,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The maximum length of a line in bytes: a broker's default.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// The number of records that are processed in a round. It is large enough that their lines take several
-/// reads from a socket.
+/// The number of records that are processed in a round. It is large enough that receiving their protocol lines takes
+/// several socket reads.
 const RECORDS: u64 = 10_000;
 
 /// The number of partitions in a new cluster.
@@ -43,7 +43,8 @@ pub fn parse(rounds: u64) -> anyhow::Result<u64> {
     Ok(understood)
 }
 
-/// Assigns commands to their partitions. Encodes the records of each read as one batch for each partition.
+/// Assigns commands to their partitions. As in a broker, the records that one socket read would deliver are encoded as
+/// one batch per partition.
 pub fn route(rounds: u64) -> anyhow::Result<u64> {
     let bytes = load::lines(RECORDS);
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());

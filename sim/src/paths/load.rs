@@ -16,7 +16,7 @@ pub const TOPICS: u64 = 1000;
 /// The number of bytes in a payload.
 const PAYLOAD_BYTES: usize = 100;
 
-/// The metrics of a container.
+/// The names of the metrics that each simulated container reports.
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
 /// A topic pattern that matches a quarter of the records. With a pattern that matches few topics, the measured
@@ -48,7 +48,7 @@ pub fn topic(n: u64) -> String {
     format!("metrics/docker/web{}/{}", topic / 4, KINDS[topic as usize % 4])
 }
 
-/// Returns the key of a record. Every second record has an empty key; the others use the keys in turn.
+/// Returns the key of record `n`. It is empty if `n` is even. The other records cycle through `web0`, `web1` and so on.
 #[must_use]
 pub fn key(n: u64) -> String {
     if n.is_multiple_of(2) { String::new() } else { format!("web{}", n % TOPICS / 4) }

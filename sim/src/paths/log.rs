@@ -48,13 +48,14 @@ pub fn append(rounds: u64) -> anyhow::Result<u64> {
 /// Opens a log that has no stored index, so that the index is built. Then searches the log for a topic with this index.
 pub fn index(rounds: u64) -> anyhow::Result<u64> {
     let disk = MemoryDisk::new();
-    // The log is synced, because data that was not synced would be written again at each opening.
+    // The log is filled with syncs enabled. Without syncs, reopening the log below would rewrite the unsynced data and
+    // so distort the measurement.
     let (log, mut driver) = open(&disk, load::log_options())?;
     fill(&log, &mut driver, STORED_ROUNDS)?;
     log.close();
-    // The search is for a single topic, which is the purpose of an index. The chosen topic does not occur in the
-    // first block of the log. Otherwise the search would stop partway through a hash table of topics, and its cost
-    // would depend on the order of that table.
+    // The index exists to find single topics, so one topic is searched for. It must not occur in the log's first block
+    // of records. For a topic in that block, the search would stop partway through the index's hash table of topics,
+    // and the measured cost would depend on the order of that table.
     let topic = load::topic(TOPICS - 1);
     let wanted = |name: &str| name == topic;
     for _ in 0..rounds {

@@ -20,19 +20,20 @@ const SENT: u64 = 5_000;
 /// The number of bytes at the end of a log that the broker keeps in memory: enough for all stored records.
 const WHOLE_TAIL: usize = 64 << 20;
 
-/// Stores records. The broker acknowledges each record with a separate line.
+/// Sends records to a broker, which stores them and acknowledges each with a separate line. Returns the number of
+/// records.
 pub fn ingest(rounds: u64) -> anyhow::Result<u64> {
     let broker = Broker::start(WHOLE_TAIL)?;
     send(&broker, SENT, rounds)?;
     Ok(rounds * SENT)
 }
 
-/// Reads all stored records from segments.
+/// Measures a FETCH of all stored records from the segment files.
 pub fn deliver(rounds: u64) -> anyhow::Result<u64> {
     fetch("metrics/#", STORED, rounds)
 }
 
-/// Reads a quarter of the stored records from segments.
+/// Measures a FETCH from the segment files. Its pattern matches a quarter of the stored records.
 pub fn filter(rounds: u64) -> anyhow::Result<u64> {
     fetch(QUARTER, STORED / 4, rounds)
 }
@@ -47,7 +48,7 @@ fn fetch(pattern: &str, matching: u64, rounds: u64) -> anyhow::Result<u64> {
     Ok(rounds * STORED)
 }
 
-/// Sends all new records from memory to a consumer that has reconnected.
+/// Measures how a broker pushes records from memory to a consumer that was disconnected when they were stored.
 pub fn push(rounds: u64) -> anyhow::Result<u64> {
     let broker = Broker::start(WHOLE_TAIL)?;
     const REGISTER: &str = "REGISTER_CONSUMER|reader|1\n";

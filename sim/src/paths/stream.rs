@@ -47,7 +47,7 @@ impl AsyncRead for Again {
 /// line.
 const KEPT_BYTES: usize = 256;
 
-/// A writer that keeps only the end of the last write. Clones share it.
+/// A writer that keeps only the last bytes of the most recent write. Clones share these bytes.
 #[derive(Clone, Default)]
 pub struct Heard {
     inner: Arc<Mutex<Vec<u8>>>,

@@ -108,7 +108,7 @@ impl fmt::Display for PercentileStats {
 pub struct AsciiChart<T = ()>(Vec<(String, Histogram<T>)>);
 
 impl<T> AsciiChart<T> {
-    /// Creates a text without histograms.
+    /// Creates an empty chart.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())

@@ -17,7 +17,7 @@ use crate::writer::SETTLED_WAIT;
 pub struct Consumer {
     store: Arc<Store>,
     id: Arc<str>,
-    /// Set if the consumer is persistent, which means that the cluster stores its positions in the log.
+    /// Set if the consumer is persistent, which means that the cluster remembers how far it has read each partition.
     persistent: Option<Connected>,
 }
 
@@ -51,7 +51,8 @@ impl Access {
         Ok((Consumer { store: self.store.clone(), id, persistent: connected }, positions))
     }
 
-    /// Waits until an acknowledgement and all earlier acknowledgements are durable.
+    /// Waits until the acknowledgements from consumers are durable, up to and including the one whose ticket (serial
+    /// number) is `number`.
     ///
     /// # Errors
     /// When they do not become durable in time.
@@ -62,14 +63,16 @@ impl Access {
 }
 
 impl Consumer {
-    /// Returns the next offset for the consumer in each partition, or `None` if its positions are not stored.
+    /// Returns the next offset for the consumer in each partition, or `None` if the cluster stores no offsets for this
+    /// consumer.
     #[must_use]
     pub fn positions(&self) -> Option<Vec<Offset>> {
         self.persistent.as_ref().and_then(|_| self.store.sessions.positions(&self.id))
     }
 
-    /// Processes an acknowledgement. `live` holds the subscriptions of the consumer on this connection. Returns the
-    /// number to pass to [`Access::acknowledged`], or `None` if the positions of this consumer are not stored.
+    /// Processes an acknowledgement. `live` holds the subscriptions of the consumer on this connection. Returns a
+    /// ticket. Pass it to [`Access::acknowledged`] to wait until the new position is stored. Returns `None` if this
+    /// consumer is not persistent.
     ///
     /// # Errors
     /// When the offset is not written yet, or the consumer's registration was deleted.

@@ -36,7 +36,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns the client at this address.
+    /// Creates a `Caller` for the client with this IP address.
     #[must_use]
     pub const fn at(address: IpAddr) -> Self {
         Self { address }
@@ -106,8 +106,8 @@ impl Access {
         self.write_to(None, Record::new(topic, key, payload)).await
     }
 
-    /// Stores a record. Readers get it after the existing records of the topics that match `earlier`, because
-    /// it goes to the partition that holds the newest of those records.
+    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`. Readers therefore
+    /// get the new record after that one.
     ///
     /// # Errors
     /// As [`Self::write`].

@@ -176,13 +176,13 @@ impl Access {
     }
 }
 
-/// The partitions, prepared for reading by time. Each has its selected topics and the number of bytes that may still be
-/// read from it.
+/// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
+/// of bytes that may still be read.
 pub struct Spans<'a>(Vec<(&'a Partition, Names, usize)>);
 
 impl Spans<'_> {
-    /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, by partition and
-    /// offset. Returns whether all records of the period were read.
+    /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, ordered by
+    /// partition and offset. Returns whether all records of the period were read.
     ///
     /// # Errors
     /// When the disk does not answer.

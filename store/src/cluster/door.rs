@@ -58,12 +58,12 @@ enum Copy {
     /// The copy does not take part in its Raft group yet. Other brokers may read its entries, but only the
     /// entries that are known to be committed.
     Resting { log: Log, committed: u64 },
-    /// The copy takes part in its Raft group.
+    /// This broker's copy of the log takes part in its Raft group.
     Running(Group),
 }
 
 impl Door {
-    /// Creates a dispatcher for the messages of other brokers. The components that process them are added later.
+    /// Creates a dispatcher for the messages of other brokers. The handlers of these messages are registered later.
     #[must_use]
     pub fn new(me: BrokerId, faults: Arc<Faults>) -> Self {
         Self { me, faults, rooms: RwLock::default() }
@@ -85,13 +85,13 @@ impl Door {
         self.rooms.write().peers = Some(peers);
     }
 
-    /// From now on, answers the messages of brokers that join or form a cluster.
+    /// Sets the component that answers the messages of brokers that join or form a cluster.
     pub fn set_joining(&self, joining: Arc<Joining>) {
         self.rooms.write().joining = Some(joining);
     }
 
-    /// Registers this broker's copy of a log. The copy is open, but does not take part in its Raft group yet.
-    /// Other brokers may read its entries before `committed`.
+    /// Registers this broker's copy of a log. The copy is open, but does not take part in its Raft group yet. Other
+    /// brokers may read the entries whose index is below `committed`.
     pub fn rest(&self, id: GroupId, log: Log, committed: u64) {
         self.rooms.write().groups.insert(id, Copy::Resting { log, committed });
     }
@@ -111,7 +111,7 @@ impl Door {
         self.rooms.write().sessions = Some(sessions);
     }
 
-    /// From now on, answers the requests of other brokers for the status of this broker.
+    /// Sets the component that answers when other brokers ask for this broker's status.
     pub fn set_pulse(&self, pulse: Arc<Pulse>) {
         self.rooms.write().pulse = Some(pulse);
     }
@@ -172,10 +172,9 @@ impl Door {
         Ok((id, kind))
     }
 
-    /// Checks whether a broker's messages for a Raft group are accepted. The messages of a removed broker are
-    /// accepted as long as it is still a voter of the group. If they were refused, the remaining voter in a
-    /// group of two could not be elected. A removed broker may also send Hello and request the status of other
-    /// brokers.
+    /// Checks whether a broker's messages for a Raft group are accepted. A broker that was removed from the cluster may
+    /// still be a voter of the group. Its messages are then accepted, because in a group of two the other voter needs
+    /// its vote to be elected. A removed broker may also send Hello and request the status of other brokers.
     fn hears(&self, from: BrokerId, id: GroupId, kind: Kind) -> Result<(), PeerError> {
         let votes = || self.group(id).is_ok_and(|group| group.voters().contains(&from));
         let is_heard = match self.standing(from, "") {
@@ -194,9 +193,9 @@ impl Door {
         )))
     }
 
-    /// Whether `broker` belongs to the cluster although the local metadata does not list it. Returns true if
-    /// `--peers` or the local copy of the Raft group names `broker`. These two sources may be out of date, so the
-    /// function also returns true if another broker reports `broker` as part of a Raft group.
+    /// Whether `broker` belongs to the cluster although the local metadata does not list it. Returns true if `broker`
+    /// is listed in `--peers` or in the local member list of the Raft group `id`. These lists may be out of date, so
+    /// the function also returns true if another broker reports `broker` as a member of any Raft group.
     fn knows(&self, broker: BrokerId, id: GroupId) -> bool {
         let (peers, pulse) = {
             let rooms = self.rooms.read();
@@ -282,9 +281,9 @@ impl Door {
         let (id, kind) = self.open(first)?;
         let (from, same) = (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
         let door = self.clone();
-        // Every message of a stream is checked. The stream ends if a message's envelope differs from that of
-        // the first message. It also ends once the sender has been removed from the cluster and the Raft group
-        // no longer needs the sender's vote.
+        // Every message of a stream is checked. The stream ends if a message differs from the first one in any field
+        // but its body. It also ends once the sender has been removed from the cluster and the Raft group no longer
+        // needs the sender's vote.
         let bodies = messages
             .scan((), move |(), message| {
                 let is_same = Envelope { body: Bytes::new(), ..message.clone() } == same;
@@ -307,7 +306,7 @@ impl Door {
     }
 }
 
-/// A [`Door`] that can be used as the handler of incoming messages.
+/// A wrapper that implements `PeerHandler` for a shared [`Door`], the dispatcher of other brokers' messages.
 pub struct Opened(pub Arc<Door>);
 
 impl PeerHandler for Opened {

@@ -1,11 +1,11 @@
 //! Forms a new cluster, or makes a broker part of an existing one.
 //!
-//! A new cluster is formed when every broker that `--peers` names is up, with an empty disk and the same list. A broker
-//! that has lost its earlier votes or records therefore cannot form a new cluster. The broker with the lowest number
-//! creates the cluster's id, sends it to the others, and starts the cluster. If a broker with an empty disk finds an
-//! existing cluster, it joins this cluster, provided that it is expected (`aklight cluster add`). If the broker was a
-//! member before, it has lost its disk and is refused, because others may rely on votes and records that were on that
-//! disk.
+//! A new cluster is formed only when all brokers in `--peers` are up, have empty disks, and were given the same
+//! `--peers`. So a broker that has lost its disk cannot form a new cluster while another broker still has its data. The
+//! broker with the lowest id creates the cluster's id, sends it to the others, and starts the cluster. If a broker with
+//! an empty disk finds an existing cluster, it may join only after a user has added it (`aklight cluster add`). A
+//! former member with an empty disk has lost its old disk. It is refused, because others may rely on votes and records
+//! that were on that disk.
 //!
 //! A broker with an empty disk sends Hello to the other brokers of `--peers` until it can continue:
 //!
@@ -44,12 +44,12 @@ const TELL_EVERY: Duration = Duration::from_secs(10);
 /// Why a broker cannot become part of the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The cluster already has a member with this broker's number, but that member used another data directory.
+    /// The cluster already has a member with this broker's id, but that member used another data directory.
     #[error(
         "broker {broker} is a member of cluster {cluster} with another --data-dir than this one, which is empty. The other brokers rely on the votes and records in that --data-dir. Restore it, or replace the broker with this one under a new number: aklight cluster replace {broker} NEW@HOST:7090, and start it with --node-id NEW"
     )]
     Forgotten {
-        /// The broker.
+        /// The id of this broker.
         broker: BrokerId,
         /// The cluster.
         cluster: String,
@@ -59,7 +59,7 @@ pub enum JoinError {
         "broker {broker} was removed from cluster {cluster}, and the number of a removed broker is not used again: add this broker under a new number (aklight cluster add NEW@HOST:7090), and start it with --node-id NEW and an empty --data-dir"
     )]
     Retired {
-        /// The broker.
+        /// The id of this broker.
         broker: BrokerId,
         /// The cluster.
         cluster: String,
@@ -73,7 +73,7 @@ pub enum JoinError {
         broker: BrokerId,
         /// The cluster.
         cluster: String,
-        /// The address of the running broker.
+        /// The address of the other broker, which is already running with this id.
         address: String,
     },
     /// The data directory cannot be written.
@@ -94,7 +94,7 @@ struct Joiner<'a> {
     dir: &'a DataDir,
     peers: &'a Peers,
     events: &'a Events,
-    /// The brokers that `--peers` names, by number. Empty in a cluster of one.
+    /// The id and address of each broker that `--peers` names. Empty in a cluster of one.
     founders: Vec<(u64, String)>,
     /// A random id that distinguishes this process from all other broker processes.
     process: String,
@@ -120,8 +120,9 @@ pub async fn join(
     for peer in named {
         peers.set_address(peer.id, &peer.address);
     }
-    // The incarnation (the random id of the data folder) must be on disk before another broker learns it. A
-    // single broker has no peers, so it writes the incarnation later, together with the cluster's id.
+    // `claim` writes the incarnation (the random id of the data folder) to disk. This must happen before another broker
+    // learns the incarnation. A single broker has no peers, so it writes the incarnation later, together with the
+    // cluster's id.
     if founders.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.claim()?;
     }
@@ -137,8 +138,8 @@ pub async fn join(
     let own = joiner.dir.identity().cluster;
     peers.set_cluster(&own);
     door.set_cluster(&own);
-    // Continue to answer requests to form the cluster, because their sender may repeat them after it has
-    // crashed.
+    // Continue to answer requests to form the cluster (`wishes`), because the broker that sends them may crash, restart
+    // and send them again.
     let Joiner { mut wishes, .. } = joiner;
     tokio::spawn(async move {
         while let Some((form, answer)) = wishes.recv().await {
@@ -148,8 +149,7 @@ pub async fn join(
     Ok(begin)
 }
 
-/// Returns the instruction to start a new Raft group with the given members. Each member is a broker's number and
-/// address.
+/// Returns the instruction to start a new Raft group with the given members. Each member is a broker's id and address.
 fn with(members: &[(u64, String)]) -> Begin {
     let peer = |(id, address): &(u64, String)| Peer { id: BrokerId(*id), address: address.clone() };
     Begin::With(members.iter().map(peer).collect())
@@ -166,8 +166,8 @@ impl Joiner<'_> {
         if !identity.cluster.is_empty() {
             self.is_wanted_still(&identity.cluster).await?;
             return Ok(match identity.founders.first() {
-                // This broker was about to form the cluster. It may have sent the cluster's id to the other brokers
-                // already.
+                // This broker was stopped while it was forming the cluster. It continues with the stored cluster id,
+                // because it may already have sent that id to the other brokers.
                 Some((first, _)) if *first == me && !has_begun => {
                     self.found(identity.founders).await
                 }
@@ -181,8 +181,9 @@ impl Joiner<'_> {
             });
         }
         if has_begun || self.founders.len() <= 1 {
-            // This is a single broker, or its data directory is from the first version, which supported only single
-            // brokers.
+            // This broker forms a cluster by itself. Either it is the only founding member, or it has earlier data
+            // (`has_begun`) but no cluster id. Such data is from the first version of AKLight, which supported only
+            // single brokers.
             self.dir.set_cluster(&draw(), Vec::new())?;
             return Ok(self.alone());
         }
@@ -205,12 +206,13 @@ impl Joiner<'_> {
         }
     }
 
-    /// Asks the other brokers whether this broker was removed from the cluster while it was down. If so, the removal is
-    /// stored on disk for the next start. If no broker answers, this broker continues. That is safe, because the other
-    /// brokers refuse the messages of a removed broker.
+    /// Asks the other brokers whether this broker was removed from the cluster while it was down. If it was, the
+    /// removal is stored on disk for the next start, and an error is returned. If no broker answers, this broker
+    /// continues to start. That is safe, because the other brokers refuse the messages of a removed broker.
     async fn is_wanted_still(&self, cluster: &str) -> Result<(), JoinError> {
         let Asked { answers, .. } = self.ask_all().await;
-        // Store the members' addresses. A broker that joined while this broker was down may be a leader now.
+        // `tell` copies the members' addresses from each answer into `self.peers`. This broker may need to reach a
+        // leader that joined the cluster while this broker was down.
         for (_, answer) in answers.iter().filter(|(_, answer)| answer.cluster == cluster) {
             answer.tell(self.peers);
         }
@@ -222,8 +224,8 @@ impl Joiner<'_> {
         self.is_no_copy(cluster).await
     }
 
-    /// Checks that no other process answers at this broker's known address. If another process answers, the
-    /// data directory was copied, and two brokers would vote under the same broker number.
+    /// Checks that no other process answers at this broker's known address. If another process answers, the data
+    /// directory was copied, and two brokers would vote under the same broker id.
     async fn is_no_copy(&self, cluster: &str) -> Result<(), JoinError> {
         let broker = self.peers.me();
         let Some(known) = self.peers.all().into_iter().find(|peer| peer.id == broker) else {
@@ -258,8 +260,9 @@ impl Joiner<'_> {
                 let taken = asked.ok().filter(|answer| answer.standing == Standing::Member);
                 let Some(answer) = taken else { return Ok(None) };
                 self.dir.set_cluster(&cluster, Vec::new())?;
-                // Take the members' addresses from this second answer, because it also names brokers that joined
-                // after the first answer.
+                // `tell` copies the members' addresses into `self.peers`. Here `answer` is the reply to the join
+                // request. It is newer than this function's argument, so it also names brokers that have joined in the
+                // meantime.
                 answer.tell(self.peers);
                 let name = short_name(&cluster);
                 self.events.info("join", format!("joined cluster {name} as broker {broker}"));
@@ -317,8 +320,8 @@ impl Joiner<'_> {
             while let Err(error) =
                 self.peers.call(id, GroupId::Metadata, Kind::Form, body.clone(), ANSWER_WAIT).await
             {
-                // If another broker already reports this broker as a member, every broker has received the
-                // cluster's id.
+                // Stop retrying if another broker already lists this broker as a member. That shows that every broker
+                // has received the cluster's id.
                 let asked = self.ask_all().await;
                 if asked.answers.iter().any(|(_, answer)| answer.has_member(&cluster)) {
                     return with(&form.founders);

@@ -27,7 +27,7 @@ pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
 pub(super) struct Hello {
     pub(super) incarnation: String,
     pub(super) founders: Vec<(u64, String)>,
-    /// Whether the sender wants to join now.
+    /// Whether the broker that sends this message wants to join the cluster now.
     pub(super) join: bool,
     /// The highest format level of stored data that the sender can read; 0 if its release does not send this field.
     #[serde(default)]
@@ -36,8 +36,8 @@ pub(super) struct Hello {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct HelloAnswer {
-    /// The cluster's id. A broker that is not a member receives only the cluster's short name. Empty until there is a
-    /// cluster.
+    /// The cluster's id. If the asking broker does not know this id and is neither a member nor expected to join, the
+    /// field holds only the cluster's short name. The field is empty until a cluster is formed.
     pub(super) cluster: String,
     incarnation: String,
     /// A random id that the broker creates at each start. It is empty if the broker's release is older than
@@ -52,8 +52,9 @@ pub(super) struct HelloAnswer {
     pub(super) brokers: Vec<(u64, String)>,
 }
 
-/// The default of `counted_on` for answers from releases that do not send this field. The default is true, so that a
-/// removed broker does not shut down while its vote may still be needed.
+/// The default of the field `counted_on`, which says whether the asking broker is still a voter. Older releases do not
+/// send this field. The default is true, so that a removed broker does not shut down while its vote may still be
+/// needed.
 const fn yes() -> bool {
     true
 }
@@ -71,8 +72,7 @@ pub(super) type Wish = (Form, oneshot::Sender<Result<(), String>>);
 pub(super) struct Known {
     /// The cluster to which this broker belongs; empty if it belongs to none.
     pub(super) cluster: String,
-    /// The component through which the list of members is read from the metadata. `None` until the metadata is
-    /// available.
+    /// Gives access to the cluster's metadata, which lists the members. `None` until the metadata is available.
     pub(super) sessions: Option<Arc<Sessions>>,
     /// The last status that each broker reported.
     pub(super) pulse: Option<Arc<Pulse>>,
@@ -87,7 +87,8 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// Creates the handler for joining brokers. It forwards requests to form a cluster to the channel `wishes`.
+    /// Creates the handler for requests from brokers that join or form a cluster. When another broker asks this broker
+    /// to form a cluster, the handler passes the request to the channel `wishes`.
     pub(super) fn new(
         incarnation: String,
         process: String,
@@ -128,7 +129,8 @@ impl Joining {
             && standing_now() == Standing::Expected
             && let Some(sessions) = &sessions
         {
-            // Wait for the newest metadata, because another broker may have just raised the format level.
+            // Wait for the newest metadata, because another broker may have just raised the version of the cluster's
+            // data format (the format level).
             let current = sessions.group().barrier(ANSWER_WAIT).await;
             current.map_err(|error| PeerError::Refused(error.to_string()))?;
         }
@@ -154,8 +156,8 @@ impl Joining {
             process: self.process.clone(),
             founders: self.founders.clone(),
             standing,
-            // A removed broker is treated as a possible voter of a Raft group until the group's leader has
-            // reported who the voters are.
+            // A removed (`Retired`) broker is still needed (`counted_on`) while it may be a voter in some Raft group.
+            // It counts as a possible voter until the group's leader has reported who the voters are.
             counted_on: standing != Standing::Retired
                 || pulse.is_none_or(|pulse| pulse.counts_on(from)),
             brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
@@ -169,9 +171,8 @@ impl Joining {
 }
 
 impl HelloAnswer {
-    /// Removes the information that would let an outsider impersonate a member. The list of founding brokers is
-    /// removed only once a cluster exists, because brokers that are about to form a cluster must compare their
-    /// lists.
+    /// Removes the information that would let an outsider impersonate a member. The list of founding brokers is kept
+    /// while no cluster exists yet, because brokers that are about to form a cluster must compare their lists.
     fn hide(&mut self) {
         self.incarnation.clear();
         self.process.clear();
@@ -189,12 +190,13 @@ impl HelloAnswer {
         }
     }
 
-    /// Whether the broker that asked is a member of this cluster.
+    /// Whether this answer says that the broker that asked is a member of `cluster`.
     pub(super) fn has_member(&self, cluster: &str) -> bool {
         self.cluster == cluster && self.standing == Standing::Member
     }
 
-    /// Whether the broker that asked was removed from the cluster, and no Raft group needs its vote any more.
+    /// Whether this answer says that the asking broker was removed from `cluster`, and that no Raft group needs its
+    /// vote any more.
     pub(super) fn lets_go(&self, cluster: &str) -> bool {
         self.cluster == cluster && self.standing == Standing::Retired && !self.counted_on
     }
@@ -202,8 +204,8 @@ impl HelloAnswer {
 
 /// Asks the other brokers whether this broker was removed from the cluster and its vote is no longer needed.
 ///
-/// The answers also update the addresses of the members. A broker that waits for the metadata needs this update: the
-/// leader may have joined after this broker last asked, and messages of an unknown leader are refused.
+/// The answers also update the addresses of the members. This matters while this broker waits for the leader to send it
+/// the metadata. The leader may be a new member, and this broker refuses messages from brokers that it does not know.
 pub async fn was_let_go(peers: &Peers, incarnation: &str) -> bool {
     let incarnation = incarnation.to_owned();
     let hello = Hello { incarnation, founders: Vec::new(), join: false, level: FORMAT_LEVEL };
@@ -234,7 +236,8 @@ pub async fn founders(
     for peer in peers.others().into_iter().filter(|peer| members.contains(&peer.id)) {
         let answer = ask(peers, peer.id, &hello).await.ok()?;
         if answer.cluster != peers.cluster() {
-            // The disk of this member was emptied after it formed the cluster, so its votes are lost.
+            // `peer` helped to form this cluster but no longer has the cluster's id. So its disk was emptied, and its
+            // Raft votes are lost.
             return None;
         }
         let Peer { id, address } = peer;

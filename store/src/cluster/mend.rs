@@ -9,8 +9,8 @@
 //! fetched too, because it shows whether the two logs are the same up to there. The entries are written into
 //! the hole, and the log is opened again. The damaged bytes are kept in a separate file as evidence.
 //!
-//! Not supported: a hole whose entries no broker keeps any more. A broker with such a hole must be replaced by
-//! a broker with a new number (`aklight cluster replace`).
+//! Not supported: a hole whose entries no broker keeps any more. A broker with such a hole must be replaced by a broker
+//! with a new id (`aklight cluster replace`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,12 +31,12 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two rounds of requests for lost entries.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The number of bytes of entries that are fetched before they are written into the damaged log. Each write reads the
-/// whole log and rewrites every damaged segment, so it should repair many damaged ranges at once.
+/// How many bytes of entries are fetched for one repair pass over the damaged log. Each pass reads the whole log and
+/// rewrites every damaged segment, so it should repair many damaged ranges at once.
 const FETCH_BYTES: usize = 32 << 20;
 
-/// The maximum number of damaged ranges of a log that one write repairs. Without this limit, a log with thousands of
-/// damaged ranges would get no repair until the entries for all ranges were fetched.
+/// The maximum number of damaged ranges that are repaired in one write to a log. Without this limit, a log with
+/// thousands of damaged ranges would get no repair until the entries for all ranges were fetched.
 const HOLES_MAX: usize = 1000;
 
 /// How often a broker that cannot repair its log reports what it waits for.
@@ -61,14 +61,14 @@ impl Mender<'_> {
     /// When this broker's own disk fails.
     pub async fn mend(&self, id: GroupId, dir: &Path) -> Result<(), MendError> {
         let mut told_at: Option<Instant> = None;
-        // The number of additional entries to fetch that precede the first damaged range. These entries show
-        // where this log and the other broker's log diverge.
+        // The repair fetches the damaged entries from another broker, plus `in_front` entries before the first damaged
+        // range. Comparing these extra entries shows where this log and the other broker's log diverge.
         let mut in_front = 1;
-        // The entries of the last failed repair, and the reason for the failure. The repair is not repeated with
-        // identical entries, because each attempt reads the whole log.
+        // After a failed repair, `useless` records which entries were used and why the repair failed. The repair is not
+        // repeated with identical entries, because each attempt reads the whole log.
         let mut useless = None;
-        // Find the damaged ranges. This reads the whole log, so it is repeated only after an attempt to repair them,
-        // and not for every request to the other brokers.
+        // Without entries, `write` repairs nothing and only reports the damaged ranges (`lacking`). This reads the
+        // whole log, so it is repeated only after an attempted repair, and not for every request to the other brokers.
         let mut lacking = self.write(dir, Vec::new()).await?;
         while !lacking.left.is_empty() {
             let why = match self.fetch(id, &lacking, in_front).await {
@@ -88,8 +88,8 @@ impl Mender<'_> {
                             }
                             Filled::None(why) => {
                                 useless = Some((given, why.clone()));
-                                // Read the log again. More entries may have become unreadable since the last time, and
-                                // must be requested too.
+                                // Search the log for damage again, by calling `write` without entries. More entries may
+                                // have become unreadable since the last search, and must be requested too.
                                 lacking = self.write(dir, Vec::new()).await?;
                                 why
                             }
@@ -114,7 +114,7 @@ impl Mender<'_> {
         Ok(())
     }
 
-    /// Tries to repair the log with the fetched entries.
+    /// Tries to repair the log with the entries that were fetched from other brokers.
     async fn try_filling(
         &self,
         id: GroupId,
@@ -150,9 +150,9 @@ impl Mender<'_> {
         })
     }
 
-    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that
-    /// has the whole range. If no broker has the whole first range, returns the entries that are available,
-    /// because they may show that the cluster has since replaced this log's entries.
+    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that has the
+    /// whole range. If no broker has the whole first range, returns the entries that are available. Even this partial
+    /// result is useful: it may show that a later leader has overwritten entries that this log still holds.
     async fn fetch(
         &self,
         id: GroupId,
@@ -161,8 +161,8 @@ impl Mender<'_> {
     ) -> Result<Vec<Filling>, String> {
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         let mut why = "no other broker is known".to_owned();
-        // The brokers that did not reply. They are not asked again for the next damaged range, because each request
-        // would wait for its timeout.
+        // The brokers that did not reply. They are not asked again for the next damaged range of the log (`hole`),
+        // because each request would wait for its timeout.
         let mut silent = BTreeSet::new();
         for hole in lacking.left.iter().take(HOLES_MAX) {
             let in_front = if fetched.is_empty() { in_front } else { 1 };
@@ -188,8 +188,9 @@ impl Mender<'_> {
                     break;
                 }
             }
-            // Stop if no broker can send the missing entries now. Asking for the next damaged range of the log would
-            // probably end in another timeout.
+            // Stop if no broker can send all entries of this damaged range now (`is_whole`), because asking for the
+            // next range would probably end in another timeout. An incomplete `filling` is kept only for the first
+            // range.
             let Some(filling) = filling.filter(|f| f.is_whole || fetched.is_empty()) else { break };
             bytes += filling.batches.iter().map(|batch| batch.body.len()).sum::<usize>();
             let is_last = !filling.is_whole || bytes >= FETCH_BYTES;
@@ -202,8 +203,9 @@ impl Mender<'_> {
     }
 
     fn wanted<'a>(&self, lacking: &MendReport, hole: &'a Damage, in_front: u64) -> Wanted<'a> {
-        // Committed entries are the same on every broker, so the logs are compared only from the first uncommitted
-        // entry on.
+        // Entries before the missing ones are fetched only to compare this log with the other broker's. Committed
+        // entries are the same on every broker and need no comparison. So the fetch begins no earlier than the first
+        // uncommitted entry or the first missing entry, whichever comes first.
         let first = lacking.first.max(self.committed).min(hole.from_index);
         Wanted {
             hole,
@@ -213,7 +215,8 @@ impl Mender<'_> {
         }
     }
 
-    /// Fetches as many of the lost entries as the broker `peer` has. If it has none of them, returns earlier entries.
+    /// Asks the broker `peer` for the entries that this broker has lost, and returns those that `peer` has. If `peer`
+    /// has none of them, returns entries that come before the lost ones.
     async fn fetch_from(
         &self,
         peer: BrokerId,
@@ -309,21 +312,22 @@ struct Wanted<'a> {
     hole: &'a Damage,
     /// Set if the lost entries were at the end of the log. A later leader may have replaced such entries with others.
     lost_end: Option<LostEnd>,
-    /// The first entry of the log that can be compared with another broker's log.
+    /// The earliest entry that may be fetched to compare this log with another broker's log.
     first: u64,
-    /// The first entry to fetch. It is an entry before the lost ones, if the log still has one.
+    /// The first entry to fetch. If possible, it precedes the lost entries, so that this log can be compared with the
+    /// other broker's. It is never before `first`.
     from: u64,
 }
 
 impl Wanted<'_> {
-    /// Returns the end of the range of entries to fetch. The range includes the entry after the lost ones, if that is
-    /// committed.
+    /// Returns the exclusive end of the range of entries to fetch. The range includes the first entry after the lost
+    /// entries, provided that this entry is committed.
     fn end(&self) -> u64 {
         if self.lost_end.is_some() { u64::MAX } else { self.hole.resume_index.0 + 1 }
     }
 
-    /// Returns whether `batches` make up for the lost end of this broker's log. They do if their last entry is
-    /// at least as up to date as the last lost entry, by Raft's comparison of term and index.
+    /// Returns whether `batches` can replace the entries that were lost at the end of this broker's log. They can if
+    /// their last entry is at least as up to date as the last lost entry, by Raft's comparison of term and index.
     fn has_end(&self, batches: &[Batch]) -> bool {
         let last = batches.last().map(|batch| batch.header);
         self.lost_end
@@ -331,7 +335,7 @@ impl Wanted<'_> {
             .is_some_and(|(lost, last)| (last.term, last.index) >= (lost.term, lost.upto_index))
     }
 
-    /// Returns whether these entries include all lost ones.
+    /// Returns whether `batches` reaches the end of the range of entries that this broker has lost.
     fn has_all(&self, batches: &[Batch]) -> bool {
         let next = batches.last().map(|batch| batch.header.index.next());
         match self.lost_end {

@@ -4,8 +4,8 @@
 //! is shown as dead. This result is used only for status pages and for the placement of leaders. Raft decides by itself
 //! which brokers take part.
 //!
-//! The replies also contain the time of the other broker's clock. If there are three or more brokers, a single wrong
-//! clock therefore has no effect on timestamps (see `stamp.rs`).
+//! The replies also contain the time of the other broker's clock. Timestamps follow the median of all clocks, so with
+//! three or more brokers a single wrong clock has no effect on them (see `stamp.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub const DEAD_AFTER: Duration = Duration::from_millis(2500);
 /// The status of a broker, as it reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerStatus {
-    /// The fault that was set on purpose.
+    /// The fault that was injected into the broker for testing, if any.
     #[serde(default)]
     pub fault: Option<Fault>,
     /// The version of the broker.
@@ -52,10 +52,10 @@ pub struct BrokerStatus {
     /// is older than 0.1.0.
     #[serde(default)]
     pub clock_us: u64,
-    /// Whether the broker that sent the request was removed from the cluster.
+    /// Whether the broker that asked for this status was removed from the cluster.
     #[serde(default)]
     pub removed: bool,
-    /// Whether the consumer that the request names is connected to this broker.
+    /// If the status request named a consumer: whether that consumer is connected to the answering broker.
     #[serde(default)]
     pub has_consumer: bool,
     /// The status of each Raft group of which the broker has a copy.
@@ -66,7 +66,7 @@ pub struct BrokerStatus {
 /// The status of a broker's copy of a Raft group, as the broker reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// The group's number.
+    /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
     pub group: u32,
     /// The current Raft term.
     #[serde(default)]
@@ -104,7 +104,7 @@ pub struct GroupStatus {
     /// The high watermark: the offset after the last record that readers may see.
     #[serde(default)]
     pub end: u64,
-    /// The size of the broker's copy on disk, in bytes.
+    /// The disk space that the broker's copy of the log takes, in bytes.
     #[serde(default)]
     pub bytes: u64,
     /// The reason why the broker's copy of the log accepts no more writes; `None` if it accepts them.
@@ -213,7 +213,7 @@ impl Pulse {
         self.seen.lock().values().any(|seen| seen.status.removed)
     }
 
-    /// Returns whether `broker` has a copy of some Raft group, according to the status of any live broker.
+    /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
     #[must_use]
     pub fn hears_of(&self, broker: BrokerId) -> bool {
         let said = self.seen().into_values().filter(|(_, alive)| *alive);
@@ -246,7 +246,8 @@ impl Pulse {
         stop.run_until_cancelled(beats).await;
     }
 
-    /// Compares this machine's clock with those of the other brokers. Reports when this machine's clock becomes wrong.
+    /// Compares this machine's clock with those of the other brokers. Returns whether this machine's clock is wrong.
+    /// Emits a warning when the clock has just become wrong.
     fn compare_clocks(&self, was_wrong: bool) -> bool {
         let alive =
             self.seen().into_values().filter(|(seen, alive)| *alive && seen.status.clock_us > 0);
@@ -305,9 +306,9 @@ impl Pulse {
     }
 }
 
-/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared
-/// because a former leader that was cut off may still claim to lead. `own` is this broker's view of the group.
-/// It is returned unless another broker claims to lead in the same term or a newer term.
+/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared because a
+/// former leader that was cut off may still claim to lead. `own` is this broker's view of the group. Another leader's
+/// report is preferred to `own` if its term is newer, or if the terms are equal and this broker does not lead.
 pub(crate) fn newest_leader(
     own: GroupStatus,
     told: impl Iterator<Item = GroupStatus>,

@@ -5,8 +5,8 @@
 //! metadata, and the leaders of the Raft groups carry the command out (`keeper`). If the result can be observed, the
 //! broker replies only when the change is complete.
 //!
-//! Invariants: the number of a broker is never used for two disks; a change never leaves a cluster without a majority
-//! of live brokers; repeating a request does no harm.
+//! Invariants: a broker id is never used for two disks; a change never leaves a cluster without a majority of live
+//! brokers; repeating a request does no harm.
 //!
 //! Not included: permissions. Every request comes through `access`, which is the place to check them.
 
@@ -25,8 +25,8 @@ use crate::replication::{Group, GroupId, Kind, PeerError, Role};
 use crate::sessions::{BrokerInfo, MetaCommand, Standing};
 use crate::store::Store;
 
-/// How long a request waits for its change to be carried out. The time is long enough for several elections.
-/// It also allows for several steps of the module `keeper`, which makes one step per second.
+/// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
+/// allows for a change that takes several steps, because the module `keeper` carries out one step per second.
 const DONE_WAIT: Duration = Duration::from_secs(15);
 
 /// How long a request to change the cluster waits for this broker to have the newest metadata. The broker needs that
@@ -54,7 +54,7 @@ type ChangeResult = Result<String, StoreError>;
 pub enum Change {
     /// Expect a new broker at the address `peer`. It becomes a member when it is first started.
     AddBroker {
-        /// The number of the new broker. It must never have been used before.
+        /// The id of the new broker. It must never have been used before.
         broker: BrokerId,
         /// The broker's address for other brokers, as `HOST:PORT`.
         peer: String,
@@ -65,9 +65,9 @@ pub enum Change {
     ReplaceBroker {
         /// The lost broker.
         dead: BrokerId,
-        /// The number of the new broker. It must never have been used before.
+        /// The id of the new broker. It must never have been used before.
         broker: BrokerId,
-        /// The new broker's address for other brokers, as `HOST:PORT`.
+        /// The address at which other brokers reach the new broker, as `HOST:PORT`.
         peer: String,
     },
     /// Make a broker the leader of a Raft group (a partition or the metadata). It also becomes the preferred leader,
@@ -75,16 +75,16 @@ pub enum Change {
     TransferLeader {
         /// The name of the Raft group: `metadata`, or `partition` and its number.
         group: String,
-        /// The broker.
+        /// The new leader.
         to: BrokerId,
     },
     /// Make a broker fail on purpose, or end the fault.
     Break {
         /// The broker.
         broker: BrokerId,
-        /// `dead`, `alive`, `isolate` or `slow`.
+        /// The fault: `dead`, `isolate` or `slow`. The value `alive` ends the current fault.
         fault: String,
-        /// The delay of each message in milliseconds, for `slow`.
+        /// The delay of each message in milliseconds, if the fault is `slow`.
         ms: Option<u64>,
     },
     /// Delete the positions of a persistent consumer.
@@ -126,7 +126,7 @@ pub async fn change(store: &Store, change: Change) -> ChangeResult {
 /// Registers a new broker. It becomes a member when it is first started.
 ///
 /// # Errors
-/// When its number or address cannot be used, or no majority replies.
+/// When its id or address cannot be used, or no majority replies.
 async fn add(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     let hint = expect(store, broker, peer).await?;
     Ok(format!("broker {broker} is expected at {peer}. {hint}"))
@@ -191,8 +191,8 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
     Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
 }
 
-/// Makes a broker the leader of a Raft group. It also becomes the preferred leader, which gets the leadership back
-/// whenever it can lead.
+/// Makes a broker the leader of a Raft group. The broker also becomes the group's preferred leader: if it loses the
+/// leadership, it gets it back as soon as it can lead again.
 ///
 /// # Errors
 /// When the broker cannot be the group's leader, or does not become the leader in time.
@@ -325,7 +325,7 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
         Standing::Undecided => return used("the cluster is not created yet: try again later"),
     }
     if let Some((other, _)) = brokers.iter().find(|(id, i)| **id != broker && i.peer == peer) {
-        // A new broker may take over the address of one that is lost, but not of one that is alive.
+        // A new broker may take over the address of a dead broker, but not that of a live broker.
         if store.pulse.is_alive(*other) {
             return used(&format!(
                 "{peer} is the address of broker {other}, which is alive: use another address"
@@ -352,8 +352,9 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     ))
 }
 
-/// Refuses to add a broker while the only copy of a log is damaged. As long as a broker is alone, it skips a
-/// damaged range. Once it has peers, it would wait for a repair that no other broker can provide.
+/// Refuses to add a broker while the only copy of a log is damaged. A broker that is alone in its cluster skips a
+/// damaged range. With a second broker in the cluster, it would instead wait for a repair that no other broker can
+/// provide.
 fn check_only_copies(store: &Store) -> Result<(), StoreError> {
     let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
     for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {

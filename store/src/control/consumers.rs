@@ -30,8 +30,8 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
             "the consumer '{id}' is connected: stop it first"
         )));
     }
-    // The format level is raised only after all checks have passed. Raising it prevents a downgrade to the previous
-    // release, and a refused request must not have this effect.
+    // The cluster's format level (the version of its data formats) is raised only after all checks have passed. Raising
+    // it prevents a downgrade to the previous release, and a refused request must not have this effect.
     raise(store, LEVEL_FORGET).await?;
     delete(store, id).await
 }
@@ -41,10 +41,10 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
-/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker
-/// stops. An expired consumer first gets a grace period in which it can reconnect. Only the leader of the
-/// metadata deletes positions, but every broker tracks the grace period, so that the election of a new leader
-/// does not restart it.
+/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker stops. An
+/// expired consumer first gets a grace period in which it can reconnect. Only the leader of the metadata deletes
+/// positions, but every broker tracks the grace period, so that the period does not begin again when a new leader is
+/// elected.
 pub async fn expire_consumers(store: Arc<Store>) {
     let (sessions, mut overdue) = (&store.sessions, Overdue::default());
     let expiry = sessions.expiry();
@@ -54,8 +54,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
             let consumers = sessions.overdue();
-            // No consumer can reconnect while a majority of brokers is unavailable. So such an outage does not
-            // count toward the grace period before a consumer's positions are deleted.
+            // `barrier` fails while a majority of brokers is unavailable. No consumer can reconnect during such an
+            // outage, so it does not count toward the grace period before a consumer's positions are deleted.
             if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
                 continue;
             }
@@ -77,11 +77,11 @@ pub async fn expire_consumers(store: Arc<Store>) {
 
 async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
     for (id, heard_us) in expired {
-        // If the format level cannot be raised yet, no positions can be deleted, so all remaining consumers are
-        // skipped.
+        // Deleting a consumer's stored offsets needs a newer data format (format level). If the cluster cannot switch
+        // to that format yet, the loop ends with an error.
         raise(store, LEVEL_FORGET).await?;
-        // Call `is_connected` first, and then check that the consumer has not been seen again. The order
-        // matters, because the consumer may reconnect while `is_connected` asks the other brokers.
+        // Call `is_connected` first, and then check that the time of the consumer's last activity (`heard_us`) is
+        // unchanged. The order matters, because the consumer may reconnect while `is_connected` asks the other brokers.
         if !is_connected(store, &id).await
             && store.sessions.metadata().heard_us(&id) == Some(heard_us)
         {
@@ -93,7 +93,7 @@ async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<()
     Ok(())
 }
 
-/// Returns whether the consumer is connected to this broker, or to another one that replies.
+/// Returns whether the consumer is connected to any broker. Brokers that do not reply are ignored.
 async fn is_connected(store: &Store, id: &str) -> bool {
     let ask = |broker| {
         let body = Bytes::copy_from_slice(id.as_bytes());

@@ -126,8 +126,8 @@ impl Keeper {
     }
 
     /// Restarts this broker if a restart can repair its copy of a Raft group's log. A copy needs repair if it is
-    /// damaged, or if it stopped accepting writes because the disk was full. A restart helps only if other
-    /// brokers have the missing entries.
+    /// damaged, or if it stopped accepting writes, for example because the disk was full. A restart helps only if other
+    /// brokers have copies from which to fetch the missing entries.
     fn renew_if_broken(&self, group: &Group) {
         let store = &self.store;
         if store.ending.borrow().is_some() {
@@ -206,7 +206,8 @@ impl Keeper {
             |(id, info): (&BrokerId, &BrokerInfo)| (!info.incarnation.is_empty()).then_some(*id);
         let wanted: BTreeSet<_> = brokers.iter().filter_map(joined).collect();
         let step = match (is_removed, wanted.contains(&self.store.broker)) {
-            // A removed broker may have old information about the cluster, so it only hands over its leadership.
+            // This broker was removed, and may have outdated information about the cluster. So it makes no change to
+            // the group except to hand over its leadership.
             (true, _) => Step::HandOver,
             (false, true) => next_step(&view, &wanted),
             (false, false) => return,
@@ -222,8 +223,9 @@ impl Keeper {
             Step::Vote(voters) => group.set_voters(voters).await,
             Step::Forget(learners) => group.remove_learners(learners).await,
             Step::HandOver => {
-                // Each failed attempt to hand over the leadership causes an election. So attempts are rare, and the
-                // leadership is offered only to a broker that is able to take over.
+                // Each failed attempt to hand over the leadership causes an election. So this broker makes attempts
+                // only rarely (`may_move`), and chooses as the next leader (`heir`) only a broker that is alive and has
+                // caught up.
                 let pulse = &self.store.pulse;
                 let can = |heir: &&BrokerId| {
                     wanted.contains(heir)
@@ -276,15 +278,16 @@ impl Keeper {
 /// The next change to the members or the leader of a Raft group.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// No change is due.
+    /// The group needs no change now.
     None,
     /// The given broker gets a copy of the log.
     Learn(BrokerId),
     /// These brokers become the voters.
     Vote(BTreeSet<BrokerId>),
-    /// These brokers, which have copies but no votes, lose their copies.
+    /// These brokers are removed from the Raft group. They are learners, which have a copy of the log but no vote.
     Forget(BTreeSet<BrokerId>),
-    /// The broker that runs this code was removed. It hands over its leadership, and the new leader removes its copy.
+    /// This broker was removed from the cluster. It hands over the leadership, and the new leader removes this broker's
+    /// copy of the log.
     HandOver,
 }
 
@@ -328,8 +331,8 @@ fn next_step(view: &View, wanted: &BTreeSet<BrokerId>) -> Step {
     if gone.is_empty() { Step::None } else { Step::Forget(gone) }
 }
 
-/// Returns the brokers that should vote in a Raft group. The present voters are kept if they stay in the
-/// cluster. Other brokers are added, lowest number first, until there are [`VOTERS_MAX`] voters.
+/// Returns the brokers that should vote in a Raft group. The present voters are kept if they stay in the cluster. Other
+/// brokers are added, lowest id first, until there are [`VOTERS_MAX`] voters.
 pub(super) fn target_voters(
     voters: &BTreeSet<BrokerId>,
     wanted: &BTreeSet<BrokerId>,
@@ -359,8 +362,8 @@ fn chosen(id: GroupId, view: &View, preferred: Option<BrokerId>) -> Option<Broke
     if view.members.changing || voters.is_empty() {
         return None;
     }
-    // Partition 0 is led by the first voter, partition 1 by the second, and so on. The metadata is led by the last
-    // voter.
+    // Partition 0 is led by the first voter, partition 1 by the second, and so on. The Raft group of the metadata is
+    // led by the last voter.
     let turn = match id {
         GroupId::Metadata => voters.len() - 1,
         GroupId::Partition(id) => id.0 as usize,

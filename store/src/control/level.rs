@@ -16,7 +16,8 @@ use crate::read::barrier::READ_WAIT;
 use crate::sessions::{LEVEL_HEADERS, MetaCommand, SessionError};
 use crate::store::Store;
 
-/// Raises the format level so that records may have headers, null keys and null payloads.
+/// Raises the cluster's format level (the version of its data formats) so that records may have headers, null keys and
+/// null payloads.
 ///
 /// # Errors
 /// As [`raise`].
@@ -58,7 +59,8 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
         }
     }
     store.sessions.write(&MetaCommand::Raise { level }).await?;
-    // Write the new format level to a checkpoint. If a broker is downgraded, the older release finds the level there.
+    // Write the new format level to a checkpoint. If a broker is downgraded, the older release sees there that the data
+    // is too new for it, and refuses to start.
     store.sessions.group().checkpoint_soon();
     store
         .events
@@ -66,9 +68,9 @@ pub(super) async fn raise(store: &Store, level: u32) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the brokers that may have to read the next log entry. `known` holds the members and the brokers that
-/// may join at any moment. A removed broker is also included while it has a copy of a Raft group, because the
-/// group may need that broker's vote to complete the removal.
+/// Returns the brokers that may have to read the next log entry, and so must understand its format. `known` holds the
+/// members and the brokers that may join at any moment. A removed broker is also included while it is still a voter or
+/// learner of a Raft group, because the group may need that broker's vote to complete the removal.
 fn readers(
     known: impl Iterator<Item = BrokerId>,
     groups: impl Iterator<Item = GroupStatus>,

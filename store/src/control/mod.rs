@@ -1,5 +1,5 @@
-//! Decides which brokers belong to the cluster, which have copies of its data and which lead, and carries the decisions
-//! out.
+//! Decides which brokers are members of the cluster, which hold copies of its data, and which are leaders. Also carries
+//! out these decisions.
 //!
 //! - `change`: what users request: add, remove or replace a broker, or move a leader
 //! - `quorum`: whether the cluster can continue without a broker, which is checked before a broker is removed

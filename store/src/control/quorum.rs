@@ -1,10 +1,10 @@
 //! Checks whether a cluster can continue without one of its brokers.
 //!
-//! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the
-//! present voters, because they have to agree to the removal. The second is a majority of the voters after the
-//! removal. Only brokers that already vote count toward this second majority, because other brokers may still
-//! lack entries that a majority must have. A broker that was removed a moment ago may still vote, but it is
-//! not counted, because it will soon stop.
+//! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the present
+//! voters, because they have to agree to the removal. The second is a majority of the voters after the removal. Only
+//! brokers that already vote count toward this second majority, because other brokers may still lack entries that a
+//! majority must have. If another broker was removed a moment ago, it may still be a voter. It is not counted, because
+//! it will soon stop.
 //!
 //! The check requests a new status from all brokers. An earlier status could show a broker as alive although
 //! it has just died.
@@ -25,8 +25,8 @@ use crate::store::Store;
 /// How long to wait for another broker's reply.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
-/// How long the check waits for a Raft group that has no leader or is in the middle of a change: long enough for
-/// several elections.
+/// Before a broker is removed, a check makes sure that each Raft group keeps a majority. This is how long the check
+/// waits for a group that has no leader or is changing its members. The time is enough for several elections.
 const QUIET_WAIT: Duration = Duration::from_secs(6);
 
 /// Pause between two rounds of status requests.
@@ -85,10 +85,11 @@ fn as_its_leader_says(
     newest_leader(own, said.values().filter_map(of))
 }
 
-/// Why a Raft group might not be able to continue without a broker.
+/// Why a Raft group might not be able to continue after one of its brokers is removed.
 #[derive(Debug, PartialEq, Eq)]
 enum Doubt {
-    /// Whether the group can continue cannot be decided yet.
+    /// It is not known yet whether the Raft group can continue without the broker. For example, the group has no
+    /// leader, or its voters are being changed.
     Unsettled(String),
     /// Too few of the group's voters are alive.
     Outvoted(String),
@@ -145,7 +146,7 @@ fn is_majority(some: &BTreeSet<BrokerId>, of: &BTreeSet<BrokerId>) -> bool {
     some.len() * 2 > of.len()
 }
 
-/// Formats the numbers of brokers as a list for users.
+/// Formats broker ids as a comma-separated list.
 pub(super) fn list(ids: impl IntoIterator<Item = impl ToString>) -> String {
     ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -179,8 +180,8 @@ mod tests {
 
     #[test]
     fn a_majority_of_those_who_vote_now_must_be_alive() {
-        // Broker 1 was replaced a moment ago, and its replacement, broker 4, does not vote yet. So
-        // broker 3 must not be removed as well.
+        // Broker 1 was replaced a moment ago, and its replacement, broker 4, does not vote yet. So the voters are still
+        // 1, 2 and 3. Broker 3 must not be removed as well, because broker 2 alone is not a majority of them.
         let error = check(&voters(&[1, 2, 3]), 3, &[2, 4], &[2, 4]).expect_err("one of three");
         assert!(
             matches!(&error, Doubt::Outvoted(why) if why.contains("of those 1, 3 do")),

@@ -13,7 +13,7 @@ pub fn obstacles(store: &Store) -> Vec<String> {
     }
     let partitions = store.partitions.iter().filter_map(|partition| {
         let status = partition.status();
-        // If a leader died and no majority can elect another, the status still names the dead broker.
+        // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
         let is_led = status.leader.is_some_and(|leader| store.pulse.is_alive(leader));
         let why = status.failed.or_else(|| (!is_led).then(|| "no broker leads it".to_owned()))?;
         Some(format!("partition {}: {why}", partition.id))

@@ -24,7 +24,7 @@ pub struct ClusterView {
     pub answered_by: u64,
     /// The version of the broker that replied.
     pub version: &'static str,
-    /// The brokers by number, including those that are expected to join.
+    /// The brokers in the order of their ids, including those that are expected to join.
     pub brokers: Vec<BrokerView>,
     /// The Raft group of the metadata, followed by those of the partitions.
     pub groups: Vec<GroupView>,
@@ -33,7 +33,7 @@ pub struct ClusterView {
 /// A broker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BrokerView {
-    /// The number of the broker.
+    /// The id of the broker.
     pub id: u64,
     /// The broker's address for clients; empty until the broker has announced it.
     pub address: String,
@@ -82,7 +82,7 @@ pub struct GroupView {
     pub start: u64,
     /// The high watermark: the offset after the last record that readers may see.
     pub end: u64,
-    /// The copies of the group; empty if no leader has reported them.
+    /// The replicas of the group's log; empty if no leader has reported them.
     pub replicas: Vec<ReplicaView>,
 }
 
@@ -100,7 +100,7 @@ pub struct ReplicaView {
 /// A partition, as this broker sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionView {
-    /// The number of the partition.
+    /// The partition's id.
     pub id: PartitionId,
     /// The broker that leads the partition.
     pub leader: Option<BrokerId>,
@@ -142,7 +142,8 @@ pub async fn partitions_led(store: &Store) -> Vec<PartitionView> {
 pub fn status(store: &Store) -> ClusterView {
     let mut groups: Vec<_> = group_ids(store).map(|id| store.pulse.group(id)).collect();
     for group in &mut groups {
-        // If a leader died and no majority can elect another, the status still names the dead broker.
+        // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
+        // to elect a new one.
         group.leader = group.leader.filter(|leader| store.pulse.is_alive(BrokerId(*leader)));
     }
     let voters = groups.first().map(|metadata| metadata.voters.clone()).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! Writes the records `rollup/30d/…`, so that charts go back further than the log.
+//! Writes the records `rollup/30d/…`, so that charts can show times whose samples retention has already deleted.
 //!
-//! Each of these records is called a month, and holds the hourly values of the last 30 days of one topic below
-//! `metrics/`. Every few hours, a new month is written from the previous month and the records that came in since.
-//! Retention then deletes the older months, and the newest month always exists. Only the broker that leads the metadata
-//! writes months. A new leader continues from the months that it reads.
+//! Each of these records is called a month, and belongs to one topic below `metrics/`. It holds that topic's hourly
+//! values for the last 30 days. Every few hours, a new month is written from the previous month and the records that
+//! came in since. So the newest month is always in the log, while retention deletes the older ones. Only the leader of
+//! the metadata's Raft group writes months. A new leader continues from the months that it reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -26,7 +26,7 @@ use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::Writer;
 
-/// The topics for which 30-day rollups (months) are written.
+/// The topics for which 30-day rollups are written.
 const TOPICS: &str = "metrics/#";
 
 /// Pause between two checks for 30-day rollups that are due.
@@ -40,14 +40,15 @@ const EVERY_MS: u64 = 6 * HOUR_MS;
 /// when a producer buffers them while it cannot reach a broker.
 const LATE_MS: u64 = 24 * HOUR_MS;
 
-/// The maximum number of topics that are read at once. Their new records take some 3 MB of memory.
+/// The maximum number of topics that are read at once. The new 30-day rollups of this many topics take about 3 MB of
+/// memory.
 const TOGETHER: usize = 128;
 
-/// The size of a batch of 30-day rollups, in bytes. When the collected rollups reach this size, they are stored
-/// before more are collected. One read from a client's connection has the same size limit.
+/// The size of a batch of 30-day rollups, in bytes. When the collected rollups reach this size, they are stored before
+/// more are collected. The value equals the most that the broker reads from a client's connection at once.
 const STORED_BYTES: usize = 256 << 10;
 
-/// Writes 30-day rollups of all topics below `metrics/` until the broker stops.
+/// Every few hours, writes a rollup of the last 30 days for each topic below `metrics/`. Runs until the broker stops.
 pub async fn keep(store: Arc<Store>) {
     let mut roles = store.sessions.group().roles();
     let rounds = async {
@@ -74,8 +75,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     behind.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let now_ms = store.stamp.now_us() / 1000;
     let of_samples = Pattern::new(TOPICS).into_iter().collect::<Vec<_>>();
-    // If the log holds less than a day of records, 30-day rollups are written more often. New samples then get
-    // into a rollup before retention deletes them.
+    // `held_ms` is how far back the samples in the log reach. If that is less than a day, 30-day rollups are written
+    // more often, so that retention does not delete samples before they are in a rollup.
     let held_ms = now_ms.saturating_sub(deleted_until_ms(store, &of_samples));
     let every_ms = (held_ms / 4).clamp(HOUR_MS, EVERY_MS);
 
@@ -96,8 +97,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     });
     let mut due: Vec<_> = due.collect();
     due.sort_unstable();
-    // Some topics have never been read, so reading them starts at the beginning of the log. They are handled
-    // separately, so that reading the other topics can start later in the log.
+    // Topics that have no 30-day rollup yet must be read from the beginning of the log (their start time in `due` is
+    // 0). They form a separate group, so that only the recent part of the log is read for the other topics.
     for alike in due.chunk_by(|(one, _), (next, _)| (*one == 0) == (*next == 0)) {
         for some in alike.chunks(TOGETHER) {
             let from = some.first().map_or(0, |(from, _)| *from);
@@ -145,7 +146,7 @@ async fn hand_in(writer: &mut Writer) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the new 30-day rollups of some topics, as topic and payload.
+/// Computes the updated 30-day rollups of `topics`. Returns the topic name and the payload of each rollup.
 fn read(
     store: &Store,
     topics: Vec<String>,
@@ -175,7 +176,7 @@ fn read(
     Ok(records)
 }
 
-/// Returns the hourly values of some topics.
+/// Reads the values of `topics` in the time span `span`, reduced to steps of one hour.
 fn read_hours(
     store: &Store,
     topics: &[String],
@@ -201,9 +202,9 @@ fn read_hours(
         parts.extend(samples);
         return Ok(parts);
     }
-    // The topics in `own` have no one-minute or five-minute rollups. Their samples are stored among all other
-    // records, and reading the whole period exceeded the limit on bytes. So each hour is read separately, and the
-    // limit applies to each hour.
+    // The topics in `own` have no one-minute or five-minute rollups, so their raw samples must be read. The read above
+    // hit its byte limit (`is_sampled`), because the samples are mixed with all other records in the log. Read them
+    // again one hour at a time, so that each hour gets the full limit.
     let hours = (span.end - span.start) / HOUR_MS;
     for begin in (0..hours).map(|hour| span.start + hour * HOUR_MS) {
         let end = begin + HOUR_MS;

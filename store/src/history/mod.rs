@@ -45,14 +45,14 @@ pub use series::{Grid, Series};
 /// A kind of records that values are read from: the samples themselves, or one of the rollups (summaries) of them.
 #[derive(Debug, Clone, Copy)]
 struct Kind {
-    /// The prefix of this kind's topic names. It is followed by the topic name of the samples.
+    /// The topic prefix, such as `rollup/30d/`. The full topic name is this prefix plus the topic name of the samples.
     prefix: &'static str,
-    /// The name of this kind in replies to clients.
+    /// The name by which replies to clients identify this kind of record, such as `rollup/30d`.
     source: &'static str,
     /// The time that one value of a rollup covers, in milliseconds; 0 for samples.
     ms: u64,
-    /// The maximum number of bytes that one request may read from each partition for this kind. Even rollups
-    /// need many bytes, because they are interleaved with all other records in the log. For example, reading a
+    /// The maximum number of bytes that one request may read from each partition to find this kind of records. Even
+    /// rollups need many bytes, because they are interleaved with all other records in the log. For example, reading a
     /// day of one-minute rollups for fifty containers takes 190 MB.
     read_bytes_max: usize,
 }
@@ -76,16 +76,15 @@ const MINUTES: Kind =
     Kind { prefix: "rollup/1m/", source: "rollup/1m", ms: MINUTE_MS, read_bytes_max: 256 << 20 };
 const SAMPLES: Kind = Kind { prefix: "", source: "samples", ms: 0, read_bytes_max: 64 << 20 };
 
-/// The longest period that is read from samples alone.
+/// The longest period that is read from raw samples alone, without rollups.
 const SAMPLES_MS_MAX: u64 = 15 * MINUTE_MS;
 
 /// How long after the end of its period a rollup may arrive, in milliseconds. The time also allows for
 /// differences between clocks. Until a rollup has arrived, the records that it summarizes are read instead.
 const TAIL_MS: u64 = 3 * MINUTE_MS;
 
-/// The longest delay between a measurement and its arrival at a broker that queries allow for, in milliseconds.
-/// A query may miss values that arrive later. Values can be late because a producer buffers them while no broker
-/// answers.
+/// Queries assume that a value reaches a broker at most this many milliseconds after it was measured. A query may miss
+/// values that arrive later. Values can be late because a producer buffers them while no broker answers.
 const LATE_MS: u64 = 10 * MINUTE_MS;
 
 /// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. The length of a
@@ -95,9 +94,9 @@ pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) 
     let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
     let long_ms = span.end - span.start;
     let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // Use hourly steps in two cases: retention has deleted more than half of the period, or the period is at
-    // least a day long and retention has deleted any part of it. In all other cases, short steps over the
-    // remaining records show more than hourly steps over the whole period.
+    // The 30-day rollups (`MONTHS`) outlast retention, but hold only hourly values. They are used if retention has
+    // deleted more than half of `span`, or any part of a `span` of a day or more. If less was deleted, short steps over
+    // the remaining records show more than hourly steps over the whole `span`.
     if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
         return grid(MONTHS.ms);
     }
@@ -121,14 +120,14 @@ fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
     first_us.unwrap_or_default() / 1000
 }
 
-/// Returns the number of matching topics that had a record since `from_ms`. Topics without such a record have no line
-/// in the chart.
+/// Returns how many lines a chart that begins at `from_ms` will have: one for each matching topic that has had a record
+/// since then.
 #[must_use]
 pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
     let of_samples = newest(&store.partitions, patterns);
-    // A recent 30-day rollup does not prove that its topic has recent samples, because these rollups are still
-    // written after the samples stop. So the rollups are counted only if retention has deleted records that
-    // are newer than `from_ms`.
+    // A recent 30-day rollup (`MONTHS`) does not prove that its topic has recent samples, because these rollups are
+    // still written after the samples stop. So the rollups are used only if the samples since `from_ms` may be gone,
+    // that is, if retention has deleted records newer than `from_ms`.
     let is_past = from_ms < deleted_until_ms(store, patterns);
     let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
     let of_months = newest(&store.partitions, &months);
@@ -143,12 +142,12 @@ pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
 pub struct HistoryQuestion {
     /// The topics whose values are requested.
     pub patterns: Vec<Pattern>,
-    /// The JSON fields of the samples that are returned, each as one line of a chart.
+    /// The JSON fields to read from each sample. Each field is returned as one line of a chart.
     pub fields: Vec<String>,
     /// The time steps to which the values are reduced.
     pub grid: Grid,
-    /// The lag of the samples' clock behind the broker's clock, in milliseconds. The samples' clock is the clock
-    /// that set their timestamps.
+    /// How far the clock of the measuring machine is behind the broker's clock, in milliseconds. This value is added to
+    /// the timestamps of the samples.
     pub behind_ms: i64,
 }
 
@@ -162,11 +161,11 @@ pub fn read(store: &Store, question: &HistoryQuestion) -> Result<Vec<Series>, St
     reading.lines(reading.kinds())
 }
 
-/// A [`HistoryQuestion`] whose values are being read.
+/// A query for past values ([`HistoryQuestion`]) that is being executed.
 struct Reading<'a> {
     store: &'a Store,
     question: &'a HistoryQuestion,
-    /// Records that came in after this time are not read.
+    /// Records that the broker received after this time are not read.
     came_in_ms: u64,
 }
 
@@ -176,20 +175,20 @@ struct Wanted<'a> {
     test: &'a dyn Fn(&str) -> bool,
 }
 
-/// Lines of a chart that are first read from one kind of records. Values that this kind lacks are added from other
-/// kinds.
+/// The lines of a chart that are read mainly from the same source, `kind`. A source is either the raw samples or one
+/// type of rollup. Values that this source lacks are filled in from the other sources.
 struct Part {
     kind: Kind,
     lines: Series,
     /// For each topic, the periods that are already covered by five-minute or 30-day rollups. The inner map goes
     /// from the start of a period to its end.
     told: HashMap<String, BTreeMap<u64, u64>>,
-    /// For each topic, the time up to which it has been read.
+    /// For each topic, the end of the period that the values read so far cover, in Unix milliseconds.
     ends: HashMap<String, u64>,
 }
 
 impl Reading<'_> {
-    /// Returns the kinds of records that are read. Those whose values cover the longest time come first.
+    /// Returns the kinds of records to read for this query: the coarsest rollups first, and the samples last.
     fn kinds(&self) -> Vec<Kind> {
         let Grid { from_ms, to_ms, step_ms } = self.question.grid;
         let is_long = to_ms - from_ms > SAMPLES_MS_MAX;
@@ -201,8 +200,8 @@ impl Reading<'_> {
         months.into_iter().chain(fives).chain(minutes).chain([SAMPLES]).collect()
     }
 
-    /// Reads the chart's lines. Each topic is read from the first kind of records in `kinds` that has values
-    /// for the topic. Values that this kind lacks are read from the following kinds.
+    /// Reads the chart's lines. `kinds` lists the sources (samples or rollups). Each topic is read from the first
+    /// source that has values for it. Gaps in these values are filled from the sources that follow in the list.
     fn lines(&self, kinds: Vec<Kind>) -> Result<Vec<Series>, StoreError> {
         let mut parts: Vec<Part> = Vec::new();
         for kind in kinds {
@@ -229,7 +228,7 @@ impl Reading<'_> {
         Series::new(self.question.grid, self.question.fields.clone(), source)
     }
 
-    /// Reads the hourly values that the newest 30-day rollup of each topic holds.
+    /// Reads the hourly values from each topic's newest 30-day rollup.
     fn read_months(&self, part: &mut Part) -> Result<(), StoreError> {
         let patterns = MONTHS.patterns(&self.question.patterns);
         let by_our_clock = |ts: u64| ts.saturating_add_signed(self.question.behind_ms);
@@ -245,8 +244,9 @@ impl Reading<'_> {
                 let end = ts.saturating_add(MONTHS.ms);
                 match told.last_entry() {
                     _ if !has_value => {}
-                    // This is the first hour with a value. The rollup also covers the earlier hours, which had no
-                    // values. They are marked as covered too, so that they are not looked up in other kinds of records.
+                    // This is the first hour for which the 30-day rollup has a value, so the rollup's earlier hours are
+                    // known to be empty. Add them to the periods that the rollup covers (`told`), so that they are not
+                    // searched for in finer rollups or in raw samples.
                     None => drop(told.insert(by_our_clock(month.begin()).min(ts), end)),
                     Some(mut last) if *last.get() == ts => *last.get_mut() = end,
                     Some(_) => drop(told.insert(ts, end)),
@@ -261,8 +261,8 @@ impl Reading<'_> {
         show(partitions, &newest(partitions, &patterns), &mut add).map(drop)
     }
 
-    /// Passes the records that came in within a period (in Unix milliseconds) to `add`. Returns whether all of them
-    /// were read.
+    /// Calls `add` for each wanted record that the broker received within `span` (in Unix milliseconds). Returns
+    /// whether all of them were read.
     fn walk(
         &self,
         wanted: &Wanted<'_>,
@@ -288,9 +288,9 @@ impl Reading<'_> {
         Ok(whole)
     }
 
-    /// Reads the records of a period for the topics that pass `test`, and adds the values that `is_new` accepts. Both
-    /// functions get the topic of the samples. If the records take too many bytes, only those at the beginning of each
-    /// step are read.
+    /// Reads the records in `span` and adds their values to `into`. `test` selects the topics, and `is_new` selects the
+    /// values. For a rollup, both get the topic of the original samples. If the records take too many bytes, only the
+    /// first records of each time step are read.
     fn read(
         &self,
         kind: Kind,
@@ -332,15 +332,16 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Fills the gaps that coarser rollups have left in `part` with values from the finer rollups of `kind`. A gap may
-    /// lie before the first rollup, after the last one, or between two rollups if the producer was started or stopped
-    /// there.
+    /// `part` holds values from coarser rollups. Fills its gaps with values from the finer rollups of `kind`. A gap may
+    /// lie before the first coarse rollup or after the last one. A start or stop of the producer can also leave a gap
+    /// between two coarse rollups.
     fn read_gaps(&self, kind: Kind, part: &mut Part) -> Result<(), StoreError> {
         let Grid { from_ms, to_ms, .. } = self.question.grid;
         let latest = self.latest(kind);
         let mut gaps: Vec<(Range<u64>, String)> = Vec::new();
         for (topic, told) in &part.told {
-            // The time after the topic's last record is not read.
+            // The search for gaps ends `TAIL_MS` after the topic's latest record, because there are no values to fill a
+            // later gap with.
             let latest = latest.get(topic).map_or(0, |ms| ms + TAIL_MS);
             let end = to_ms.min(latest);
             let mut from = from_ms;
@@ -358,7 +359,8 @@ impl Reading<'_> {
             let before = told.get(topic).and_then(|told| told.range(..=ts).next_back());
             before.is_none_or(|(_, end)| ts >= *end)
         };
-        // Gaps (times without values) that overlap are read together.
+        // Gaps (times without values) that overlap or are at most `LATE_MS` apart are merged into one `span`, and
+        // filled with a single read of the log.
         let mut gaps = gaps.into_iter().peekable();
         while let Some((mut span, topic)) = gaps.next() {
             let mut topics = HashSet::from([topic]);
@@ -372,9 +374,9 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Adds the samples that no rollup holds yet. For topics with one-minute rollups, these are the samples of the last
-    /// minutes. Topics that users publish themselves have only 30-day rollups, so all samples since the last 30-day
-    /// rollup are added.
+    /// Adds the samples that are too new to be in a rollup. For a topic with one-minute rollups, only the last few
+    /// minutes are read. Topics that users publish themselves have only 30-day rollups. For these topics, all samples
+    /// since the newest 30-day rollup are read.
     fn read_newest(&self, part: &mut Part) -> Result<(), StoreError> {
         let Grid { from_ms, to_ms, .. } = self.question.grid;
         let recent_ms = to_ms.saturating_sub(SAMPLES_MS_MAX).max(from_ms);
@@ -386,7 +388,8 @@ impl Reading<'_> {
         self.read_tail(part, from_ms, &|topic| !rollups.contains_key(topic))
     }
 
-    /// Adds the samples of the wanted topics that came in after their last rollup, but none from before `since_ms`.
+    /// For each wanted topic, adds the samples that are newer than the topic's last rollup. Samples that arrived before
+    /// `since_ms` are left out.
     fn read_tail(
         &self,
         part: &mut Part,
@@ -395,7 +398,8 @@ impl Reading<'_> {
     ) -> Result<(), StoreError> {
         let to_ms = self.question.grid.to_ms;
         let latest = self.latest(SAMPLES);
-        // Topics that got no samples since their last rollup are not read.
+        // `goes_on` tells whether a topic may have samples after `end`, the end of its last rollup. It has none if its
+        // newest sample was stored more than `TAIL_MS` before `end`.
         let goes_on =
             |topic: &str, end: u64| latest.get(topic).is_some_and(|ms| ms + TAIL_MS >= end);
         let mut behind = part.ends.clone();
@@ -408,7 +412,7 @@ impl Reading<'_> {
         self.read(SAMPLES, part, &|topic| behind.contains_key(topic), &is_new, span)
     }
 
-    /// Returns when the last record of this kind came in, for each topic.
+    /// Returns, for each topic, when its newest record of this kind was stored, in Unix milliseconds.
     fn latest(&self, kind: Kind) -> HashMap<String, u64> {
         let patterns = kind.patterns(&self.question.patterns);
         let partitions = self.store.partitions.iter();
@@ -435,8 +439,8 @@ impl Part {
             0 => self.lines.add(topic, ts, payload),
             _ => self.lines.add_rollup(topic, ts, unit, &field),
         };
-        // A record without the requested fields does not mark its period as read, because finer rollups may
-        // have these fields.
+        // If a record lacks the requested fields, its period is not recorded as covered (in `told` and `ends`), because
+        // rollups of shorter periods may still have these fields.
         if !has_value {
             return;
         }
@@ -460,14 +464,14 @@ impl Part {
 }
 
 impl Kind {
-    /// The patterns for records of this kind. A pattern that becomes too long with the prefix is left out, because no
-    /// topic can match it.
+    /// Adds the topic prefix of this kind of rollup (such as `rollup/1m/`) to each pattern. A pattern that becomes too
+    /// long is left out, because no topic can match it.
     fn patterns(self, of_samples: &[Pattern]) -> Vec<Pattern> {
         let whole = |pattern| Pattern::new(&format!("{}{pattern}", self.prefix)).ok();
         of_samples.iter().filter_map(whole).collect()
     }
 
-    /// Returns the topic of the samples that a record of this kind is made of.
+    /// Converts the topic of a rollup to the topic of the samples that the rollup summarizes.
     fn topic_of_samples(self, topic: &str) -> &str {
         topic.strip_prefix(self.prefix).unwrap_or(topic)
     }

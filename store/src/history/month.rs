@@ -4,9 +4,9 @@
 //! {"ts":1765360800000,"until":1765371600000,"unit":"percent","hours":{"value":[1.5,null,2.0],"min":[…],"max":[…],"count":[…]}}
 //! ```
 //!
-//! `ts` is where the first hour begins, and `until` is the end of the time that was read, both in Unix milliseconds.
-//! `hours` has the same fields as other rollups. Each field is a list with one number for each hour, or null for an
-//! hour without samples.
+//! `ts` is the start of the first hour, and `until` is the time up to which records are included, both in Unix
+//! milliseconds. `hours` has the same fields as other rollups. Each field is a list with one number for each hour, or
+//! null for an hour without samples.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ const COUNT: &str = "count";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Month {
     ts: u64,
-    /// The time until which records were read.
+    /// The end of the 30-day period, in Unix milliseconds. The hourly values cover the records up to this time.
     pub(super) until: u64,
     /// The unit of `value`.
     pub(super) unit: Option<String>,
@@ -45,7 +45,8 @@ impl Month {
         month
     }
 
-    /// Returns when the 30 days begin. The stored record leaves out the hours before the first value.
+    /// Returns the start of the 30-day period. The stored values may start later, because leading hours without a value
+    /// are left out.
     pub(super) const fn begin(&self) -> u64 {
         self.until.saturating_sub(HOURS as u64 * HOUR_MS)
     }
@@ -57,7 +58,7 @@ impl Month {
         (0..count).map(move |place| (place, ts.saturating_add(place as u64 * HOUR_MS)))
     }
 
-    /// Returns the number in field `name` for the hour at an index.
+    /// Returns the value of the field `name` in the hour with the index `place`.
     pub(super) fn number(&self, name: &str, place: usize) -> Option<f64> {
         *self.hours.get(name)?.get(place)?
     }
@@ -75,17 +76,17 @@ impl Month {
         }
     }
 
-    /// Copies the hourly values of `topic` from `series`, which was just computed from the topic's records. An
-    /// hour keeps its old values if `series` has fewer samples for it, because some of its records were then
-    /// deleted in the meantime.
+    /// Copies the hourly values of `topic` from `series`, which was just computed from the topic's records. An hour
+    /// keeps its old values if `series` has fewer samples for that hour than this rollup has already counted. This
+    /// happens when some of the hour's records have been deleted.
     pub(super) fn add_read(&mut self, series: &Series, topic: &str) {
         let mut taken = Vec::new();
         for (field, unit, steps) in series.lines_of(topic) {
             self.unit = unit.map(str::to_owned).or_else(|| self.unit.take());
             let [mean, min, max] = names_of(field);
             for (at, step) in steps {
-                // The field `value` is processed first. The other fields of an hour are copied only if its
-                // `value` was copied.
+                // `lines_of` returns the field `value` first. `taken` collects the hours (`at`) for which `value` is
+                // copied. The other fields are copied only for these hours.
                 if field == VALUE {
                     let known = self.place(at).and_then(|place| self.number(COUNT, place));
                     if known.is_some_and(|known| known > step.count) {
@@ -103,7 +104,8 @@ impl Month {
         }
     }
 
-    /// Returns the payload, from the first hour with a value to the last one, or `None` if no hour has a value.
+    /// Encodes this 30-day rollup as a record's payload. Hours without a value are left out at the beginning and at the
+    /// end. Returns `None` if no hour has a value.
     pub(super) fn into_payload(mut self) -> Option<Vec<u8>> {
         let firsts = self.hours.values().filter_map(|line| line.iter().position(Option::is_some));
         let first = firsts.min()?;
@@ -203,8 +205,8 @@ mod tests {
         }});
         let mut month = Month::new(2 * HOUR_MS);
         month.add_older(&self::month(&older));
-        // Only one of the two samples of the first hour still exists, so the older values of this hour are kept. For
-        // the second hour, as many samples are found as before, so their values replace the older ones.
+        // The older rollup counted two samples in each hour. Only one sample of the first hour is read now, so that
+        // hour keeps its old values. Two samples of the second hour are read, so that hour gets new values.
         month.add_read(&series(&[(1, 9.0), (HOUR_MS, 8.0), (HOUR_MS + 1, 8.0)]), "t");
         let shown = shown(month);
         assert_eq!(shown["hours"]["value"], json!([5.0, 8.0]));

@@ -18,7 +18,7 @@ pub(super) const SAMPLED: &str = "sampled";
 pub struct Grid {
     /// Where the first step begins, in Unix milliseconds.
     pub from_ms: u64,
-    /// Where the last step ends. That step may be cut off.
+    /// The end of the last time step, in Unix milliseconds. That step may be shorter than `step_ms`.
     pub to_ms: u64,
     /// The length of a step.
     pub step_ms: u64,
@@ -30,7 +30,7 @@ pub(super) struct Step {
     sum: f64,
     pub(super) min: f64,
     pub(super) max: f64,
-    /// The number of samples that the values stand for.
+    /// The number of samples that this time step summarizes.
     pub(super) count: f64,
 }
 
@@ -58,7 +58,7 @@ impl Grid {
         Self { from_ms, to_ms: span.end, step_ms }
     }
 
-    /// Returns whether a time lies in a step.
+    /// Returns whether the time `ts` lies within one of the grid's time steps.
     pub(super) fn holds(&self, ts: u64) -> bool {
         self.step_of(ts).is_some()
     }
@@ -100,7 +100,7 @@ impl Series {
         Self { grid, fields, source, lines: BTreeMap::new() }
     }
 
-    /// Returns whether only a part of the records was read.
+    /// Returns whether the series is based on only some of the records.
     pub(super) fn is_sampled(&self) -> bool {
         self.source == SAMPLED
     }
@@ -122,8 +122,8 @@ impl Series {
     }
 
     /// Adds the mean, minimum and maximum of each requested field of a rollup. `number` returns the value of a field by
-    /// its name. Returns whether the rollup has any of the requested fields. The minimum and the maximum of `value` are
-    /// called `min` and `max`.
+    /// its name. Returns whether the rollup has any of the requested fields. In a rollup, the minimum and the maximum
+    /// of the field `value` are simply named `min` and `max`.
     pub(super) fn add_rollup(
         &mut self,
         topic: &str,
@@ -147,14 +147,15 @@ impl Series {
     fn put(&mut self, topic: &str, place: usize, ts: u64, more: Step, unit: Option<&str>) {
         let Some(at) = self.grid.step_of(ts) else { return };
         let line = self.lines.entry((topic.to_owned(), place)).or_default();
-        // The unit belongs to `value`. Other fields have their units in their names.
+        // A sample's unit applies only to its field `value`. Other fields have their units in their names.
         if line.unit.is_none() && self.fields[place] == "value" {
             line.unit = unit.map(str::to_owned);
         }
         line.add(at, more);
     }
 
-    /// Returns the lines of a topic: the field, the unit, and each step with the time at which it begins.
+    /// Returns a topic's chart lines, one for each field. Each consists of the field's name, its unit, and its time
+    /// steps with their start times.
     pub(super) fn lines_of(
         &self,
         topic: &str,
@@ -179,8 +180,8 @@ impl Series {
         }
     }
 
-    /// Appends the lines to a JSON array. They are written one by one, because there may be many. A step is `[where it
-    /// begins, mean, minimum, maximum]`.
+    /// Appends the chart's lines, one for each topic and field, to a JSON array. They are written one by one, because
+    /// there may be many. Each point of a line is `[start time, mean, minimum, maximum]`.
     pub fn put_json(&self, out: &mut Vec<u8>) {
         for ((topic, place), line) in &self.lines {
             if !out.ends_with(b"[") {

@@ -21,7 +21,7 @@ pub enum NodeError {
     Log {
         /// The name of the log.
         name: String,
-        /// What is wrong with it.
+        /// Why the log cannot be opened.
         cause: OpenError,
     },
     /// A damaged log cannot be repaired.
@@ -53,9 +53,9 @@ pub enum NodeError {
         "this cluster was created with {stored} partitions, but --partitions is {given}: omit the flag, or create a new cluster in another --data-dir"
     )]
     OtherPartitions {
-        /// The number with which the cluster was created.
+        /// The number of partitions with which the cluster was created.
         stored: u32,
-        /// The number that `--partitions` gives.
+        /// The value of `--partitions`.
         given: u32,
     },
 }

@@ -1,4 +1,4 @@
-//! Opens the logs of a starting broker, and notes in the data folder that they exist.
+//! Opens the logs of a starting broker, and records in the broker's data folder that these logs exist.
 //!
 //! Opening a log needs only the disk, not the other brokers. So the broker opens logs in parallel before it
 //! knows the number of partitions. It opens only the logs that it will certainly need: those that already
@@ -20,14 +20,14 @@ use crate::replication::{GroupId, off_the_runtime};
 /// The logs of a starting broker.
 pub(super) struct Logs {
     pub(super) metadata: (Log, OpenReport),
-    /// The logs that were opened in advance, from partition 0 on.
+    /// The partition logs that were opened before the broker knew how many partitions there are, in order from
+    /// partition 0.
     pub(super) partitions: Vec<(Log, OpenReport)>,
 }
 
 impl Logs {
-    /// Returns how many partitions have existed in this data folder, judged by the logs that are not empty.
-    /// Empty logs do not count, because they can be left over from a first start that was interrupted before
-    /// the cluster was created.
+    /// Infers from the non-empty logs how many partitions this data folder has had. Empty logs do not count, because
+    /// they can be left over from a first start that was interrupted before the cluster was created.
     pub(super) fn partitions_kept(&self) -> u32 {
         let holds = |(log, report): &(Log, OpenReport)| {
             let bounds = log.bounds();
@@ -40,7 +40,8 @@ impl Logs {
 }
 
 impl Foundation<'_> {
-    /// Opens the metadata's log, and those of the partitions that are certainly needed.
+    /// Opens the metadata log and the partition logs found on disk. A new broker without peers creates its partition
+    /// logs here.
     pub(super) async fn open_logs(&self, has_others: bool) -> Result<Logs, NodeError> {
         let dir = self.data_dir.metadata();
         let is_new = !has_others && !self.data_dir.holds(&dir);

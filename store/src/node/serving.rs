@@ -18,7 +18,7 @@ use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
 
 impl Foundation<'_> {
-    /// Creates the store that connections and HTTP use.
+    /// Creates the `Store` through which client connections and HTTP requests reach the broker's data.
     pub(super) fn store(
         &self,
         sessions: Arc<Sessions>,
@@ -54,7 +54,8 @@ impl Foundation<'_> {
         })
     }
 
-    /// Accepts all requests of other brokers, and allows this broker to lead.
+    /// Makes this broker accept every kind of request from other brokers, and allows it to become the leader of
+    /// partitions.
     pub(super) fn let_in(&self, store: &Store) {
         self.door.set_partitions(store.partitions.clone());
         store.partitions.iter().for_each(|partition| partition.group().may_lead(true));

@@ -12,8 +12,8 @@
 //! refused, and so are not stored, go back to the front of the queue, in their old order. While there is no leader,
 //! batches wait in the queue until their deadline.
 //!
-//! Batches that another broker has forwarded are not forwarded again. They are sent back if this broker no longer
-//! leads in the term in which it accepted the other broker's stream.
+//! Batches that another broker has forwarded are not forwarded again. This broker proposes them only while it leads in
+//! the same term in which it accepted that broker's stream. Otherwise it sends them back.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,14 +37,14 @@ use crate::replication::{GroupId, Peers, Role};
 /// the cost per batch negligible, and small enough that reading a whole batch for one record wastes little.
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
-/// The size in bytes from which a batch is not joined with others, because joining would only add a copy.
-/// A limit of 32 KiB would be too low. If many clients send batches slightly above 32 KiB and wait for each
-/// sync, not joining their batches halves the throughput.
+/// A batch of this many bytes or more is not joined with others, because joining would copy its bytes for no gain. A
+/// limit of 32 KiB would be too low. If many clients send batches slightly above 32 KiB and wait for each sync, not
+/// joining their batches halves the throughput.
 const ALONE_BYTES: usize = 64 << 10;
 
-/// The pause before batches are sent to the same leader again. It is needed because a leader refuses batches
-/// immediately while it hands over its role or has no contact with the majority. That can last as long as an
-/// election.
+/// The pause before batches are sent to the same leader again. A leader refuses batches immediately while it hands over
+/// its role or has no contact with the majority. That state can last as long as an election, so without the pause this
+/// broker would retry in a tight loop.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The task that decides the order of a partition's records.
@@ -60,15 +60,15 @@ pub struct Actor {
     pub(super) state: ActorState,
 }
 
-/// The state of an actor: the batches that wait, and where it sends them.
+/// The state of a partition's actor (the task that handles its writes): the queued batches, and where they go.
 pub(super) struct ActorState {
     queue: VecDeque<Parcel>,
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// The retry pause, which begins when the actor stops sending batches to a leader. Holds this broker's
-    /// role at that moment, and the end of the pause. No batches are sent during the pause, unless the role
-    /// changes.
+    /// Set during the pause before the actor tries again to send batches to the partition's leader. Holds this broker's
+    /// Raft role at the start of the pause, and the time at which the pause ends. No batches are sent during the pause,
+    /// unless the role changes.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -109,8 +109,8 @@ impl Actor {
         }
     }
 
-    /// Waits until there is something to do. Meanwhile, callers may store records in their own threads, if no earlier
-    /// batches are waiting for their result.
+    /// Waits until there is something to do. While the actor waits, callers may store records directly in their own
+    /// threads, but only if no earlier batch is still waiting for its result.
     async fn wait(&mut self) {
         let due = self.due();
         let is_lent = self.state.queue.is_empty() && !self.inbox.is_closed() && self.lend().await;
@@ -125,7 +125,7 @@ impl Actor {
                 Some(batch) => self.take_in(batch),
                 None => *is_closed = true,
             },
-            // The broker is shutting down, so the mailbox is closed. Batches that are already in it still get a reply.
+            // The broker is shutting down, so `inbox` is closed. Batches that are already in it still get a reply.
             () = self.stop.cancelled(), if !self.inbox.is_closed() => self.inbox.close(),
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
         }
@@ -134,10 +134,10 @@ impl Actor {
         }
     }
 
-    /// Takes back the `Leading` (the object that stores records), which the idle actor had lent to callers.
-    /// If a caller is still writing with it, perhaps to a disk that hangs, the actor waits for that caller.
-    /// While it waits, the actor queues batches from the mailbox, and returns an error for those that time
-    /// out. No caller can overtake the queued batches, because the actor is the next to get the lock.
+    /// Takes back the `Leading` (the object that stores records), which an idle actor lends to callers. If a caller is
+    /// still writing with the `Leading`, perhaps to a disk that hangs, the actor waits for that caller. Meanwhile, the
+    /// actor queues batches from the mailbox, and returns an error for those that time out. No caller can overtake the
+    /// queued batches, because the actor is the next to get the lock.
     async fn take_back(&mut self) {
         let mut leading = std::pin::pin!(self.inbox.take_back());
         loop {
@@ -168,8 +168,8 @@ impl Actor {
         }
     }
 
-    /// Returns the next time at which the actor must act even if nothing happens, for example because a caller's time
-    /// is up.
+    /// Returns when the partition's task must next wake up even if nothing arrives, for example because a queued batch
+    /// reaches its deadline.
     fn due(&self) -> Option<Instant> {
         let way = match &self.state.way {
             Way::Nowhere => {
@@ -178,11 +178,12 @@ impl Actor {
             Way::Leading(leading) => leading.deadline(),
             Way::Following(following) => following.deadline(),
         };
-        // Only the first batch is checked. The others in the queue were accepted later, so their time is up later.
+        // Only the first batch (`Parcel`) in the queue is checked. The others were accepted later, so their deadlines
+        // are later.
         self.state.queue.front().and_then(Parcel::deadline).into_iter().chain(way).min()
     }
 
-    /// Replies with an error to callers whose time is up.
+    /// Replies with an error to the callers whose deadline has passed.
     fn tell_late(&mut self) {
         let now = Instant::now();
         match &mut self.state.way {
@@ -238,8 +239,8 @@ impl Actor {
         }
     }
 
-    /// Stops sending batches to the current leader. Batches that the leader refused return to the front of
-    /// the queue.
+    /// Stops sending batches to the partition's current leader, which may be this broker. Batches that the leader
+    /// refused return to the front of the queue.
     fn leave(&mut self, now: Instant) {
         let (role, refused) = match std::mem::take(&mut self.state.way) {
             Way::Nowhere => return,
@@ -257,16 +258,18 @@ impl Actor {
         }
     }
 
-    /// Adds a batch to the end of the queue. If it has forwarded records that can no longer be accepted,
-    /// these are sent back to the broker that forwarded them.
+    /// Adds a batch to the end of the queue. The batch may contain records that another broker forwarded. Such records
+    /// are refused if the stream on which they arrived is closed, or if this broker no longer leads in the Raft term
+    /// for which that stream was opened.
     fn take_in(&mut self, parcel: Parcel) {
         let role = self.state.role;
         let kept = parcel.keep(|w| self.may_come_in(w, role), |other| self.turn_away(other));
         self.state.queue.extend(kept);
     }
 
-    /// Checks the queued batches that other brokers have forwarded, and sends back those that can no longer be
-    /// accepted.
+    /// Called when this broker's role changes. Checks the queued records that other brokers forwarded. They stay queued
+    /// only if the stream on which they came is still open, and this broker still leads in that stream's term.
+    /// Otherwise they are refused.
     fn send_back(&mut self) {
         for parcel in std::mem::take(&mut self.state.queue) {
             self.take_in(parcel);
@@ -352,7 +355,7 @@ impl Actor {
 }
 
 impl Way {
-    /// Waits for the leader's next answer to what was sent.
+    /// Waits for the next result of a batch that was proposed here or forwarded to the leader.
     async fn next(&mut self) {
         match self {
             Self::Nowhere => std::future::pending().await,

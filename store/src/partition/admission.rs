@@ -6,8 +6,8 @@
 //! record. If a record repeats a number that is on its way, the reply waits for the result of the original
 //! record. This holds even if the two records arrive in different batches or on different connections.
 //!
-//! The leader knows all accepted sequence numbers, because its proposals are appended only if no other broker
-//! has led since its election. So each accepted number is either applied or on its way on this broker.
+//! The leader knows all accepted sequence numbers, because its proposals are appended only if no other broker has led
+//! since this leader was elected. So each accepted number is either applied or on its way on this broker.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -42,10 +42,10 @@ impl LetIn {
 /// The result for one record of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Each {
-    /// The record is stored as record `nth` of proposal `number`. If that proposal belongs to another batch,
-    /// the record is a duplicate of a record in that batch.
+    /// The record is stored as record `nth` of the Raft proposal with the id `number`. If that proposal was made for an
+    /// earlier batch, this record is a duplicate of a record in that batch.
     In { number: u64, nth: u32 },
-    /// The outcome is already known.
+    /// The record needs no proposal, because it is already stored or its sequence number is too old.
     Known(Outcome),
 }
 
@@ -56,7 +56,8 @@ pub(super) struct Admitted {
     pub(super) body: Option<Body>,
     /// The sequence numbers of the new records in the batch.
     pub(super) let_in: LetIn,
-    /// The result for each record; `None` if all records are new, and are therefore stored in the order of the batch.
+    /// The result for each record. `None` means that no record is a duplicate or too old, so all records are stored in
+    /// the order of the batch.
     pub(super) each: Option<Vec<Each>>,
 }
 
@@ -67,14 +68,15 @@ impl Admitted {
         Self { body: Some(body), let_in: LetIn::default(), each: None }
     }
 
-    /// Returns whether the result of any record in the batch depends on a proposal that is not stored yet.
+    /// Returns whether the answer to the batch must wait for Raft. It must if a record is new, or repeats a record that
+    /// is proposed but not stored yet.
     pub(super) fn waits(&self) -> bool {
         self.each.as_ref().is_none_or(|each| each.iter().any(|e| matches!(e, Each::In { .. })))
     }
 }
 
-/// Decides which records of a batch are new. Only these become a proposal, which gets the given `number`.
-/// `on_their_way` holds the earlier proposals that are not stored yet.
+/// Decides which records of a batch are new and not duplicates. Only these go into the Raft proposal, whose id is
+/// `number`. `on_their_way` holds the earlier proposals that are not stored yet.
 pub(super) fn admit(
     body: &Body,
     number: u64,
@@ -103,7 +105,8 @@ pub(super) fn admit(
     Admitted { body: pick(body, number, &each), let_in, each: Some(each) }
 }
 
-/// Returns the result of a record that is a repeat or too old, or `None` if the record is new.
+/// Returns the outcome for a record that is a duplicate or whose sequence number is too old. Returns `None` if the
+/// record is new.
 fn decide(
     once: Once<'_>,
     number: u64,
@@ -136,9 +139,9 @@ fn pick(body: &Body, number: u64, each: &[Each]) -> Option<Body> {
     (!builder.is_empty()).then(|| builder.finish())
 }
 
-/// Returns where the records of a batch are stored. Call this after the batch's proposal is stored. `base`
-/// returns the first offset of a proposal. The result is `None` if a record depends on a proposal that was
-/// not stored.
+/// Returns where the records of a batch are stored. Call this after the batch's Raft proposal is stored. `base` maps
+/// the id of a proposal to the offset of its first record. The result is `None` if a record, or the earlier record that
+/// it duplicates, is in a proposal that was not stored.
 pub(super) fn place(each: &[Each], base: impl Fn(u64) -> Option<Offset>) -> Option<Placed> {
     let outcomes = each.iter().map(|each| match each {
         Each::Known(outcome) => Some(*outcome),

@@ -50,7 +50,8 @@ pub async fn run(
                 }
             }
             let took = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
-            // There may be more segments to compress.
+            // There may be more segments to compress, so the next round over the partitions starts without the usual
+            // pause.
             rest = Duration::ZERO;
             let rests = if partition.log.is_short_of_room() { 0 } else { RESTS };
             if stop.run_until_cancelled(tokio::time::sleep(took * rests)).await.is_none() {

@@ -10,15 +10,15 @@
 //!      ◀── result 2 ──
 //! ```
 //!
-//! Several batches may be unanswered at a time. They are answered in the order in which they were sent. If the result
-//! of a batch is that the other broker does not lead, this batch and all later ones are not stored. If the stream
-//! breaks, it is not known whether the unanswered batches are stored.
+//! Several batches may be unanswered at a time. They are answered in the order in which they were sent. If the other
+//! broker answers a batch by saying that it is not the leader, neither that batch nor any later one is stored. If the
+//! stream breaks, it is not known whether the unanswered batches are stored.
 //!
 //! A `Following` is one stream. It ends when the connection breaks, when the other broker does not answer in time or
 //! answers that it does not lead, or when this broker learns that the other one no longer leads. In the last case the
-//! old leader has [`LEAVE_WAIT`] to answer the batches that were sent. It still answers if it has just handed over, but
-//! not if it has died. No batch is sent to another leader before the stream has ended. If it is not known whether a
-//! batch is stored, the broker never sends it again. The client decides whether to repeat the records, which is safe
+//! old leader has [`LEAVE_WAIT`] to answer the batches that were sent. The old leader does answer if it has just handed
+//! over its role, but not if it has died. No batch is sent to another leader before the stream has ended. This broker
+//! never resends a batch that may already be stored. The client decides whether to repeat the records, which is safe
 //! with PRODUCE_ONCE.
 
 use std::collections::VecDeque;
@@ -42,8 +42,9 @@ use crate::replication::{Answers, GroupId, Kind, PeerError, Peers};
 /// the leader syncs, even with a latency of a few milliseconds.
 const BATCHES_MAX: usize = 16;
 
-/// The limit on unanswered bytes: no further batch is sent once it is reached. A gigabit link needs 30 ms to carry
-/// this amount. A leader answers sooner, so the limit does not leave the link idle.
+/// The limit on bytes that were forwarded to the leader and are not answered yet. At the limit, no further batch is
+/// sent. A gigabit link needs 30 ms to carry this amount. A leader answers sooner, so the limit does not leave the link
+/// idle.
 const BYTES_MAX: usize = 4 << 20;
 
 /// How long a broker waits for a leader to say that it accepts batches. A broker in the same network answers within
@@ -78,10 +79,10 @@ pub(super) struct Following {
     begun: Instant,
     flights: VecDeque<Flight>,
     bytes: usize,
-    /// The batches that are not stored and may be sent to another leader.
+    /// The batches that this leader did not store. They may be sent again to another leader.
     refused: Vec<Parcel>,
-    /// The time at which this broker closes the stream to a leader that has lost its role. `None` while the
-    /// other broker still leads.
+    /// The time at which this broker closes the stream, because the broker at the other end is no longer the leader.
+    /// `None` while that broker still leads.
     leave_at: Option<Instant>,
 }
 
@@ -124,17 +125,18 @@ impl Following {
         self.flights.is_empty()
     }
 
-    /// Whether no caller waits for an answer, and the leader has sent no batch back.
+    /// Whether the callers of all forwarded batches have their answers, and no refused batch waits for the next leader.
     pub(super) fn is_answered(&self) -> bool {
         self.flights.iter().all(|flight| flight.parcel.is_answered()) && self.refused.is_empty()
     }
 
-    /// Whether the stream to the leader has ended. No batch is unanswered then.
+    /// Whether the stream to the leader has ended. If it has, no batch still waits for an answer.
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.stage, Stage::Ended)
     }
 
-    /// Returns the batches that are not stored, once the stream has ended. They may be sent to another leader.
+    /// Returns the batches that the leader did not store. Call it after the stream to that leader has ended. The
+    /// batches may be sent to another leader.
     pub(super) fn into_refused(self) -> Vec<Parcel> {
         self.refused
     }
@@ -155,7 +157,7 @@ impl Following {
         let message = Message::Batch { body: parcel.body.clone(), once: parcel.once };
         self.bytes += parcel.len();
         if self.bodies.try_send(message.encode()).is_err() {
-            // The channel was closed together with the stream, so this batch was not sent.
+            // The channel `bodies` closes when the stream to the leader ends. So this batch (`parcel`) was not sent.
             self.refused.push(parcel);
             return self.end("the stream to the leader broke");
         }

@@ -1,9 +1,9 @@
 //! Accepts records that other brokers pass on to this one: checks them, and puts them into the mailbox of the
 //! partition's actor.
 //!
-//! A stream begins with a hello, and the answer says whether this broker leads. Then come batches, which are answered
-//! in their order. The stream ends with the first batch that is refused because this broker no longer leads. No later
-//! batch of the stream is stored, and the sender may rely on that (see `streams`).
+//! The other broker opens a stream with a greeting, and the answer says whether this broker leads the partition. Then
+//! come batches, which are answered in their order. The stream ends with the first batch that is refused because this
+//! broker no longer leads. No later batch of the stream is stored, and the sender may rely on that (see `streams`).
 //!
 //! The memory for these records is limited here, separately from this broker's own memory budget for records. Otherwise
 //! two brokers that pass records on to each other could wait for each other's memory.
@@ -24,9 +24,9 @@ use super::placed::{Placed, ProduceError};
 use super::streams::{StreamId, Streams};
 use crate::replication::{Answers, PeerError, Role};
 
-/// The maximum size in bytes of the forwarded records that wait for an answer in one partition. This is
-/// several times what one broker sends before it waits for answers. When the maximum is reached, this broker
-/// stops reading, and TCP makes the senders wait.
+/// The maximum size in bytes of the forwarded records that wait for an answer in one partition. This is several times
+/// the amount that a forwarding broker sends before it waits for answers. When the maximum is reached, the receiving
+/// broker stops reading, and TCP makes the senders wait.
 const BYTES_MAX: u32 = 16 << 20;
 
 /// The maximum number of batches of one stream that wait for their answers. It is higher than the number of batches
@@ -58,7 +58,7 @@ impl Entrance {
         Self { mailbox, roles, streams, room: Arc::new(Semaphore::new(BYTES_MAX as usize)) }
     }
 
-    /// Answers a stream on which another broker passes records on.
+    /// Serves a stream on which another broker forwards records, and returns the answers.
     pub(super) fn serve(&self, from: BrokerId, bodies: BoxStream<'static, Bytes>) -> Answers {
         let visit = Visit { entrance: self.clone(), from, stream: None, is_over: false };
         let tickets = stream::unfold((visit, bodies), |(mut visit, mut bodies)| async move {
@@ -72,8 +72,8 @@ impl Entrance {
             );
             Some((ticket.answer(), (visit, bodies)))
         });
-        // The stream ends after the first batch that this broker refuses because it does not lead. No
-        // more answers follow.
+        // The stream of answers ends after the first error, or after the first batch that is refused because this
+        // broker is not the partition's leader.
         let answers =
             stream::unfold(Some(tickets.buffered(BATCHES_MAX).boxed()), |tickets| async {
                 let mut tickets = tickets?;
@@ -126,7 +126,7 @@ impl Visit {
         let (parcel, answer) = Parcel::new(body, once, permit);
         match self.entrance.mailbox.send(parcel.over(stream)).await {
             Ok(()) => Ticket::Coming(answer),
-            // The broker is shutting down, and another one will lead.
+            // Sending fails only if this broker is shutting down. Another broker will then lead the partition.
             Err(_) => Ticket::Known(Said::Batch(Err(ProduceError::NotLeader))),
         }
     }

@@ -10,8 +10,8 @@
 //!
 //! A `Leading` lives for one Raft term. After a proposal that was refused, or whose result cannot be known, it proposes
 //! no more batches. When all proposals are settled, the refused batches go to the next leader, in their order. There is
-//! one exception: a leader whose lease runs out may refuse one batch and still store a later one. The refused batch can
-//! then no longer be stored before the later one, so its callers are told that it is not stored.
+//! one exception. A leader whose lease runs out may refuse one batch and still store a later one. Passing the refused
+//! batch on would then break the order, so its callers are told that it is not stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::replication::{Applied, Group, Proposal, ProposeError};
 /// the batches smaller.
 const PROPOSALS_MAX: usize = 4;
 
-/// The future result of a proposal.
+/// A future that resolves to the result of a proposal.
 pub(super) type Settled = BoxFuture<'static, Result<Applied, ProposeError>>;
 
 /// The operations that a leader needs to write to a replicated log.
@@ -104,16 +104,17 @@ pub(super) struct Leading {
     term: Term,
     sequencer: Arc<dyn Sequencer>,
     learnt: Arc<Learnt>,
-    /// The number of the next proposal.
+    /// The serial number of the next proposal.
     number: u64,
     flights: VecDeque<Flight>,
     settling: FuturesOrdered<Settled>,
-    /// The most recently stored proposals, as pairs of proposal number and first offset. If a later batch
-    /// repeats records of these proposals, its callers are told the offsets of the original records.
+    /// For each recently stored batch, the id of its Raft proposal and its first offset. If a client sends records of
+    /// such a batch again, the client is told the offsets of the original records.
     bases: VecDeque<(u64, Offset)>,
-    /// The batches that were not appended to the log. As far as is known, no later batch was appended either.
+    /// The proposed batches that Raft did not append to the log. As far as this leader knows, no batch proposed after
+    /// them was appended either.
     refused: Vec<Parcel>,
-    /// Whether no more batches are proposed.
+    /// Whether this leader has stopped proposing batches.
     is_over: bool,
     /// The time of the newest record that was proposed.
     newest_us: u64,
@@ -153,7 +154,8 @@ impl Leading {
         !self.is_over && self.is_settled()
     }
 
-    /// Whether callers may propose records in their own threads.
+    /// Whether callers may propose records directly in their own threads, instead of passing them to the partition's
+    /// actor.
     pub(super) fn may_be_lent(&self) -> bool {
         self.is_idle() && self.sequencer.settles_at_once()
     }
@@ -163,7 +165,7 @@ impl Leading {
         self.flights.is_empty()
     }
 
-    /// Whether no caller waits for an answer, and no batch was refused.
+    /// Whether the callers of all proposed batches have their answers, and no refused batch waits for the next leader.
     pub(super) fn is_answered(&self) -> bool {
         self.flights.iter().all(|flight| flight.parcel.is_answered()) && self.refused.is_empty()
     }
@@ -179,7 +181,7 @@ impl Leading {
         self.refused
     }
 
-    /// Removes repeated records from a batch, and proposes the rest.
+    /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, parcel: Parcel) {
         if let Err(full) = self.sequencer.check_room(parcel.len()) {
             parcel.refuse(&ProduceError::NoRoom(full.to_string()));
@@ -192,8 +194,8 @@ impl Leading {
         }
         let Admitted { body, let_in, each } = admitted;
         let settled = match body {
-            // The batch has no new records, but repeats records of earlier batches whose results are not known yet. It
-            // is answered after those batches.
+            // This batch has no new records. It only repeats records of earlier batches that are still in progress. It
+            // gets a dummy result, which is queued behind their results, so that it is answered after them.
             None => Box::pin(ready(Ok(Applied { base_offset: Offset(0) }))),
             Some(body) => {
                 let proposal = Proposal::records(self.raise(body));
@@ -218,10 +220,10 @@ impl Leading {
         stored.read(|table| admission::admit(&parcel.body, self.number, table, &on_their_way))
     }
 
-    /// Shifts the timestamps of a batch to after the partition's newest timestamp. So timestamps increase even
-    /// if brokers with different clocks accepted the records. But if the newest timestamp is far ahead of this
-    /// broker's clock, it is ignored, and timestamps return to the correct time. The encoded records are not
-    /// changed, because they store their times relative to the batch's first timestamp.
+    /// Shifts the timestamps of a batch, if necessary, so that they come after the partition's newest timestamp.
+    /// Timestamps then increase even if brokers with different clocks accepted the records. A newest timestamp that is
+    /// far ahead of this broker's clock is ignored, so that timestamps return to the correct time. The encoded records
+    /// are not changed, because they store their times relative to the batch's first timestamp.
     fn raise(&mut self, body: Body) -> Body {
         let first_time_us = self.learnt.stamp.follow_us(body.first_time_us, self.newest_us);
         let lasts_us = body.last_time_us - body.first_time_us;
@@ -265,23 +267,22 @@ impl Leading {
         };
         match placed {
             Some(placed) => parcel.placed(&placed),
-            // The batch contains a duplicate of an earlier record, and storing that earlier record
-            // has failed.
+            // The batch (`parcel`) repeats a record of an earlier batch, and needs that record's offset for its answer.
+            // The offset is unknown, because storing the earlier batch failed.
             None => parcel.refuse(&in_doubt("the leader of the partition changed")),
         }
         self.refuse_overtaken();
     }
 
-    /// Returns an error to the callers of the batches in `refused`, which were not appended to the log. These
-    /// batches cannot be sent again, because a later batch is or may be stored, and the order of the records
-    /// would change.
+    /// Returns an error to the callers of the batches in `refused`, which were not appended to the log. A later batch
+    /// may already be stored, so sending the refused batches again could change the order of the records.
     fn refuse_overtaken(&mut self) {
         for parcel in self.refused.drain(..) {
             parcel.refuse(&ProduceError::NotStored("the leader of the partition changed".into()));
         }
     }
 
-    /// Returns the earliest time limit of the callers that are not answered yet.
+    /// Returns the earliest deadline among the callers that still wait for an answer.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let flights = self.flights.iter().map(|flight| &flight.parcel);
         flights.chain(&self.refused).filter_map(Parcel::deadline).min()
@@ -302,12 +303,14 @@ impl Leading {
     }
 }
 
-/// Returns the error for records that were sent or proposed, when it is not known whether they are stored.
+/// Returns the error for records that may or may not be stored. They were already sent to the leader or proposed to
+/// Raft.
 pub(super) fn in_doubt(why: &str) -> ProduceError {
     ProduceError::Unknown(why.to_owned())
 }
 
-/// Returns the error for records that were never sent or proposed.
+/// Returns the error for records that are not stored because the partition has no leader. They were neither forwarded
+/// to another broker nor proposed to Raft.
 pub(super) fn nobody_leads(sequencer: &dyn Sequencer) -> ProduceError {
     ProduceError::NotStored(match sequencer.failure() {
         None => "no broker leads this partition at the moment".to_owned(),

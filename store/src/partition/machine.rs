@@ -16,7 +16,7 @@ use super::topics::{SavedTopics, Topics};
 use crate::replication::{Committed, Machine};
 use crate::stamp::Stamp;
 
-/// The data that the leader of a partition derives from committed records.
+/// The state that is derived from a partition's committed records. The leader needs it to accept new records.
 pub struct Learnt {
     /// The sequence numbers of stored records, which show whether a client repeats a record (PRODUCE_ONCE).
     pub sequences: Sequences,
@@ -48,15 +48,17 @@ pub struct RecordMachine {
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     topics: SavedTopics,
-    /// The sequence numbers of records, in the checkpoint format of the first version. This version writes
-    /// an empty list. It keeps the field because the first version cannot read a checkpoint without it.
+    /// The sequence numbers of records, in the format of AKLight's first version. The current version writes an empty
+    /// list, because the first version cannot read a checkpoint without this field.
     producers: SavedPairs,
-    /// The sequence numbers of records. Checkpoints of the first version do not have this field.
+    /// The sequence numbers of stored records, by producer. Checkpoints that the first version of AKLight wrote do not
+    /// have this field.
     sequences: Option<Vec<SavedProducer>>,
 }
 
 impl RecordMachine {
-    /// Creates the state machine of one partition. All partitions share `stamp` and `commits`.
+    /// Creates the state machine of one partition. All partitions share `stamp`, the source of timestamps, and
+    /// `commits`, which signals each change of a high watermark.
     pub fn new(stamp: Arc<Stamp>, commits: Arc<watch::Sender<u64>>) -> Self {
         let (high_watermark, _) = watch::channel(Offset(0));
         let (topics, learnt) = (Arc::default(), Arc::new(Learnt::new(stamp)));
@@ -97,15 +99,15 @@ impl RecordMachine {
         Ok(serde_json::to_vec(&checkpoint)?)
     }
 
-    /// Notes the time of the newest record. Records that this broker accepts from now on get later times, unless the
-    /// noted time is far ahead of this broker's clock.
+    /// Notes the time of the newest record. Records that this broker accepts from now on get timestamps after
+    /// `newest_us`, unless `newest_us` is far ahead of this broker's clock.
     fn see(&self, newest_us: u64) {
         self.learnt.newest_us.store(newest_us, Ordering::Release);
         self.learnt.stamp.see(newest_us);
     }
 }
 
-/// Returns the records of an entry up to the first damaged one.
+/// Returns the records of an entry. Stops at the first damaged record, and stores the error in `damage`.
 fn read<'a>(
     entry: &Committed<'a>,
     damage: &mut Option<aklight_common::record::BodyError>,
@@ -158,8 +160,8 @@ impl Machine for RecordMachine {
         Ok(())
     }
 
-    /// The snapshot holds no list of topics. The broker that receives it builds its own list, with the number of
-    /// records of each topic, while it applies the records from `start` on.
+    /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
+    /// list itself while it applies the records from `start` on.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         Some(self.save(SavedTopics::default(), start))
     }

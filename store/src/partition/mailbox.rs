@@ -10,15 +10,16 @@
 //! ```
 //!
 //! In the prototype of this shortcut, the median time until one record was acknowledged without a sync fell from 84 to
-//! 60 µs. The model in `tests.rs` checks both ways.
+//! 60 µs. The model in `tests.rs` checks both paths.
 //!
-//! The actor writes records through its [`Leading`]. While it waits for work, it lends this object to the callers: it
-//! puts the `Leading` into the `Seat`, a place that all of them share. One caller at a time can use it there. When the
+//! The actor writes records through its [`Leading`]. While the actor waits for work, it lends this object to the
+//! callers by putting it into the `Seat`, a shared slot. One caller at a time can then use the `Leading`. When the
 //! actor is woken, it takes the `Leading` back. All parcels go through this one object, whichever thread writes them.
 //! So repeated records are recognized, and later records get later timestamps.
 //!
-//! The actor takes no parcel out of the mailbox while callers can use the `Leading`. So if a caller can use it and the
-//! mailbox is empty, none of the caller's earlier parcels is still waiting, and the new one overtakes none of them.
+//! The actor takes no parcel out of the mailbox while callers can use the `Leading`. So a caller that gets the
+//! `Leading` and finds the mailbox empty knows that none of its earlier parcels is still waiting. Its new parcel
+//! therefore cannot overtake them.
 
 use std::sync::Arc;
 
@@ -31,8 +32,8 @@ use super::leading::Leading;
 use super::parcel::Parcel;
 use super::placed::ProduceError;
 
-/// The maximum number of bytes that a caller stores in its own thread, without the partition's actor. The
-/// size is limited because the caller cannot read from its client during the write.
+/// The maximum number of bytes that a caller writes to the log itself, instead of passing them to the partition's
+/// actor. The size is limited because the caller cannot read from its client during the write.
 const HERE_BYTES_MAX: usize = 16 << 10;
 
 /// The sending side of the mailbox of a partition's actor. Clones send to the same actor.
@@ -48,25 +49,28 @@ pub(super) struct Inbox {
     seat: Arc<Seat>,
 }
 
-/// The place where the actor leaves its [`Leading`], the object that stores records, so that callers can use it.
+/// Holds the partition's [`Leading`] (the object that stores records) while the partition's actor is idle. Callers can
+/// then store small batches in their own threads.
 #[derive(Default)]
 struct Seat {
-    /// The object that stores records, while the actor lends it to callers. Locked while a caller uses it.
+    /// Holds the object that stores records while the partition's actor has lent it to callers, and `None` at other
+    /// times. Locked while a caller uses the object.
     free: Mutex<Option<Leading>>,
     /// Notified when there is something for the actor to do.
     woken: Notify,
 }
 
 impl Mailbox {
-    /// Creates both sides of a mailbox.
+    /// Creates the sending side and the receiving side (`Inbox`) of a partition's queue of batches.
     pub(super) fn new() -> (Self, Inbox) {
         let (sender, parcels) = mpsc::channel(MAILBOX_BATCHES_MAX);
         let seat = Arc::<Seat>::default();
         (Self { parcels: sender, seat: seat.clone() }, Inbox { parcels, seat })
     }
 
-    /// Puts a batch into the mailbox. Waits while the mailbox is full, and refuses the batch if the mailbox is still
-    /// full at the callers' deadline. Returns the batch as the error when the broker is shutting down.
+    /// Puts a batch into the mailbox (the queue of the partition's task). If the mailbox is full, waits for room. The
+    /// batch is refused if there is still no room when the deadline of one of its callers expires. If the broker is
+    /// shutting down, the batch is handed back in `Err`.
     pub(super) async fn send(&self, parcel: Parcel) -> Result<(), Box<Parcel>> {
         let until = parcel.deadline().unwrap_or_else(Instant::now);
         match timeout_at(until, self.parcels.reserve()).await {
@@ -81,8 +85,8 @@ impl Mailbox {
         Ok(())
     }
 
-    /// Stores a batch in the caller's thread if it is small and the actor has nothing to do. Otherwise puts it into the
-    /// mailbox.
+    /// If a batch is small and the partition's actor has nothing to do, stores the batch in the caller's thread.
+    /// Otherwise puts the batch into the actor's mailbox.
     pub(super) async fn take(&self, parcel: Parcel) -> Result<(), Box<Parcel>> {
         let is_first = self.parcels.capacity() == self.parcels.max_capacity();
         if is_first && parcel.len() <= HERE_BYTES_MAX {
@@ -90,7 +94,8 @@ impl Mailbox {
             let leading = free.as_mut().ok().and_then(|free| free.as_mut());
             if let Some(leading) = leading.filter(|leading| leading.is_idle()) {
                 leading.send(parcel).await;
-                // The batch is usually stored by now. This call then answers the caller.
+                // The batch is usually stored by now. If so, one poll of `leading.next()` sends the result to the
+                // caller.
                 let _ = leading.next().now_or_never();
                 if !leading.is_idle() {
                     self.seat.woken.notify_one();
@@ -122,7 +127,8 @@ impl Inbox {
         self.parcels.is_closed()
     }
 
-    /// Lets callers store records in their own threads until there is something for the actor to do.
+    /// Lends the leader's state to the tasks that submit records. Those tasks can then store records in their own
+    /// threads, bypassing the partition's actor. When the actor has work again, it takes the state back.
     pub(super) async fn lend(&self, leading: Leading) {
         *self.seat.free.lock().await = Some(leading);
     }
@@ -133,8 +139,9 @@ impl Inbox {
         async move { seat.woken.notified().await }
     }
 
-    /// Stops callers from storing records in their own threads. Returns the `Leading`, the object that the actor had
-    /// lent to them for storing records.
+    /// While the partition's actor is idle, it lends the leader's state (`Leading`) to the tasks that submit records,
+    /// so that they can write to the log themselves. This function takes the state back. Afterwards, these tasks must
+    /// pass their records to the actor.
     pub(super) fn take_back(&self) -> impl Future<Output = Option<Leading>> + Send + use<> {
         let seat = self.seat.clone();
         async move { seat.free.lock().await.take() }

@@ -6,10 +6,10 @@
 //! ```
 //!
 //! A [`Parcel`] is a batch of records, together with the callers that wait for an answer. The `actor` decides the order
-//! of a partition's records on this broker. Where this broker leads, `leading` proposes the records to the Raft group.
-//! Just before that, `admission` checks the records of PRODUCE_ONCE for repeats. Where another broker leads,
-//! `following` passes the batches on to it, in order (`passing`, `streams`). Every broker applies committed records
-//! through the `machine`: it counts topics, remembers the sequence numbers of records (`sequences`), and moves the high
+//! of a partition's records on this broker. If this broker leads the partition, `admission` checks the records of
+//! PRODUCE_ONCE for repeats, and `leading` then proposes the records to the Raft group. Otherwise, `following` forwards
+//! the batches to the leader, in order (`passing`, `streams`). On every broker, the module `machine` applies the
+//! committed records. It counts topics, remembers the sequence numbers of records (`sequences`), and moves the high
 //! watermark, up to which readers may read.
 //!
 //! Invariant: start ≤ high watermark ≤ the log's end.
@@ -56,9 +56,8 @@ pub use machine::RecordMachine;
 pub use parcel::Parcel;
 pub use placed::{Outcome, Placed, ProduceError};
 
-/// The maximum number of batches in a partition's mailbox, and also in its actor's queue. It limits the
-/// memory overhead of many tiny batches, because the broker's memory budget counts only the bytes of the
-/// records.
+/// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
+/// counts only the bytes of the records, so this limit is needed to bound the overhead of many tiny batches.
 const MAILBOX_BATCHES_MAX: usize = 1024;
 
 /// How long records wait for a leader and a majority before the client gets an error. This is long enough
@@ -75,7 +74,7 @@ pub struct PartitionParts {
     pub group: Group,
     /// The state machine of the Raft group.
     pub machine: Arc<RecordMachine>,
-    /// The other brokers.
+    /// Sends messages to the other brokers.
     pub peers: Arc<Peers>,
     /// Cancelled when the partition must not accept any more records.
     pub stop: CancellationToken,
@@ -153,8 +152,8 @@ impl Partition {
         self.entrance.serve(from, bodies)
     }
 
-    /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise puts it into the mailbox, and
-    /// waits while the mailbox is full.
+    /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise queues it for the partition's
+    /// task, and waits while that queue is full.
     ///
     /// # Errors
     /// Gives the batch back when the broker is shutting down.

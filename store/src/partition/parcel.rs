@@ -18,13 +18,14 @@ use super::streams::StreamId;
 /// The channel for the answer to a caller.
 type AnswerSender = oneshot::Sender<Result<Placed, ProduceError>>;
 
-/// A caller that waits until its records, which are a part of a [`Parcel`], are stored.
+/// A caller that waits until its records are stored. The records are part of a batch ([`Parcel`]).
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// The caller's part of the parcel: the index of its first record, counted from 0, and the number of its records.
+    /// A `Parcel` is a batch that may hold the records of several callers. `first` is the index of this caller's first
+    /// record in that batch, counted from 0. `records` is the number of this caller's records.
     pub(super) first: u32,
     pub(super) records: u32,
-    /// The latest time at which the caller is answered.
+    /// The time by which the caller must get an answer.
     pub(super) deadline: Instant,
     /// The stream over which another broker sent the records, if one did.
     pub(super) from: Option<StreamId>,
@@ -42,10 +43,10 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    /// Creates a parcel with the records of one caller. `once` is the number of records that have a sequence
-    /// number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is released when their
-    /// outcome is known. Also returns the channel for the answer, which says where the records are stored or
-    /// why they are not. The answer takes at most a little longer than [`PRODUCE_WAIT`].
+    /// Returns a parcel with the records of one caller, and a channel for the answer. The answer says where the records
+    /// are stored or why they are not. It takes at most a little longer than [`PRODUCE_WAIT`]. `once` counts the
+    /// records that have a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is
+    /// released when their outcome is known.
     #[must_use]
     pub fn new(
         body: Body,
@@ -64,7 +65,7 @@ impl Parcel {
         (Self { body, once, waiting: vec![waiting] }, told)
     }
 
-    /// Marks the records as received over another broker's stream.
+    /// Marks the records as forwarded by another broker over `stream`.
     pub(super) fn over(mut self, stream: StreamId) -> Self {
         self.waiting.iter_mut().for_each(|waiting| waiting.from = Some(stream));
         self
@@ -88,10 +89,10 @@ impl Parcel {
 
     /// Joins parcels into one, in their order. Returns `None` if there are no parcels.
     ///
-    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel.
-    /// Otherwise a batch with parcels from two brokers would span the whole difference between their clocks.
-    /// Each such batch would push the partition's timestamps further into the future, because the leader
-    /// shifts the next batch to begin after it.
+    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel. Otherwise a
+    /// batch with parcels from two brokers would span the whole difference between their clocks. Each such batch would
+    /// push the partition's timestamps further into the future, because the leader shifts every batch to begin after
+    /// the end of the previous batch.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();
@@ -114,8 +115,8 @@ impl Parcel {
         Some(Self { body: builder.body.finish(), once, waiting })
     }
 
-    /// Keeps the records of the callers for which `keep` returns true. Removes the records of the other callers, and
-    /// answers those with an error. Returns `None` if no caller is left.
+    /// Filters a batch that may hold the records of several callers. Each caller for which `keep` returns false gets an
+    /// error, and that caller's records are removed. Returns `None` if no caller is left.
     pub(super) fn keep(
         mut self,
         keep: impl Fn(&Waiting) -> bool,
@@ -152,7 +153,7 @@ impl Parcel {
         }
     }
 
-    /// Tells every caller why its records are not stored, or why that is not known.
+    /// Answers every caller with `error`, which says that the records were not stored or that their outcome is unknown.
     pub(super) fn refuse(mut self, error: &ProduceError) {
         self.waiting.iter_mut().for_each(|waiting| waiting.tell(Err(error.clone())));
     }
@@ -166,7 +167,7 @@ impl Parcel {
 
     fn records(&self) -> impl Iterator<Item = Stored<'_, &[u8]>> {
         let mut records = self.body.stored_records();
-        // The bytes were encoded by this broker, or checked when they came in.
+        // Decoding cannot fail, because this broker either encoded the body itself or checked it on arrival.
         std::iter::from_fn(move || records.next(Some))
             .map(|record| record.expect("a body that was checked decodes"))
     }
@@ -181,7 +182,7 @@ impl Waiting {
     }
 }
 
-/// Joins records, and gives each one a later time than the one before.
+/// Joins records into one batch body. Raises timestamps where necessary, so that they strictly increase.
 #[derive(Default)]
 struct Builder {
     body: BodyBuilder,

@@ -75,7 +75,8 @@ impl Placed {
         }
     }
 
-    /// Returns `From` if the offsets are consecutive, and `Each` otherwise.
+    /// Returns the variant `From` (only the first offset) if all records are stored at consecutive offsets. Otherwise
+    /// returns `Each`, which lists every outcome.
     fn compact(outcomes: Vec<Outcome>) -> Self {
         let Some(Outcome::Stored(base)) = outcomes.first().copied() else {
             return Self::Each(outcomes);

@@ -4,13 +4,12 @@
 //! records. No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age.
 //! In a log that gets no more records, no segment gets older.
 //!
-//! Disk space is a limit too. All partitions together use only a part of the available space, so that the
-//! disk never stays full. If other programs take space, the limit is lowered only after an hour, because a
-//! file that fills the disk for a moment must not cause records to be deleted. But if the disk has been
-//! nearly full for five minutes, records are deleted at once. This can happen when several brokers share a
-//! disk. Even then, records may keep a tenth of the disk, so that an endlessly growing file cannot displace
-//! all of them. Before the broker deletes records for lack of space, it compresses segments and gives a
-//! warning.
+//! Disk space is a limit too. All partitions together use only a part of the available space, so that the disk never
+//! stays full. If other programs take space, the limit is lowered only after an hour, because a file that fills the
+//! disk for a moment must not cause records to be deleted. But a disk can stay nearly full, for example when several
+//! brokers share it. After five minutes in that state, records are deleted at once. Even then, the records may still
+//! occupy a tenth of the disk, so that an endlessly growing file cannot displace all of them. Before the broker deletes
+//! records for lack of space, it compresses segments and gives a warning.
 //!
 //! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
 //! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
@@ -33,38 +32,39 @@ use crate::stats::Stats;
 /// can fill the rest of a small disk within seconds.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The number of disk space checks in a round of retention. The age and size limits of each partition are applied once
-/// a round. That is often enough, because a segment usually holds minutes of records.
+/// The number of disk space checks between two retention runs. A run applies the age and size limits of each partition.
+/// Once in ten checks is often enough, because a segment usually holds minutes of records.
 const LOOKS: u32 = 10;
 
 /// The part of the disk's available space that records may use, in percent. The rest is for the compression of a
 /// segment, for checkpoints, and for the file system's own needs.
 const RECORDS_PERCENT: u64 = 80;
 
-/// The broker warns that the oldest records will be deleted when records take more than this percentage of
-/// the space that they may use.
+/// When records fill more than this percentage of the space allowed for them, the broker warns that it will soon delete
+/// the oldest records.
 const TOLD_PERCENT: u64 = 90;
 
-/// The number of rounds of retention in an hour.
+/// The number of retention runs in one hour. `Room` tracks the maximum available disk space over periods of this
+/// length.
 const ROUNDS_OF_ROOM: u32 = 360;
 
-/// Records are deleted to free space when the disk was nearly full in more checks than this limit. At one
-/// check a second, that takes five minutes.
+/// Records are deleted to free space only after more than this many checks have found the disk nearly full. At one
+/// check a second, this is five minutes.
 const SHORT_LOOKS: u32 = 300;
 
 /// Applies retention to every partition.
 pub struct Keeper {
     /// The partitions.
     pub partitions: Arc<Partitions>,
-    /// The limits for each partition.
+    /// The age and size limits, which apply to each partition separately.
     pub retention: Retention,
-    /// The size of the disk in bytes. `None` if records may fill the disk.
+    /// The size of the disk in bytes, used to keep the disk from filling up. `None` if records may fill the disk.
     pub disk_bytes: Option<u64>,
     /// The number of bytes of the disk that records never use.
     pub reserve_bytes: u64,
     /// Whether closed segments are compressed.
     pub compresses: bool,
-    /// The log of events, which gets the warnings.
+    /// The broker's event log, where warnings about retention are recorded.
     pub events: Arc<Events>,
     /// The broker's metrics.
     pub stats: Stats,
@@ -74,9 +74,9 @@ impl Keeper {
     /// Applies retention until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut is_told = false;
-        // It is not known how much disk space was available for records before the broker started. Assume
-        // the whole disk, so that no record is deleted too early. A broker without records has nothing to
-        // lose, so it uses only the space that it measures from now on.
+        // `room` tracks the most disk space that was recently available for records. For the time before the broker
+        // started, this is not known. Assume the whole disk, so that no record is deleted too early. If the broker has
+        // no records yet, there is no such risk. The estimate then starts at 0, and only the measured space counts.
         let is_empty = self.partitions.iter().all(|p| p.log.bounds().end_offset.0 == 0);
         let mut room = self.disk_bytes.map(|bytes| Room::new(if is_empty { 0 } else { bytes }));
         let mut shortage = Shortage(0);
@@ -115,14 +115,16 @@ impl Keeper {
         }
     }
 
-    /// Deletes the oldest segments, one at a time, while all partitions together take more than `bytes_max`.
-    /// Returns whether the broker has already warned that records will be deleted.
+    /// Deletes the oldest segments, one at a time, while all partitions together take more than `bytes_max`. `is_told`
+    /// says whether the broker has already warned that records will be deleted. Returns the value of `is_told` for the
+    /// next call.
     async fn keep_to_disk(&self, bytes_max: u64, is_told: bool) -> bool {
         loop {
             let kept = self.kept_bytes();
             if kept <= bytes_max / 100 * TOLD_PERCENT {
-                // On a small disk, every deletion brings the size of the records below the warning level. To avoid a
-                // new warning each time, the warning is repeated only after the size has fallen to half of the limit.
+                // On a small disk, deleting one segment is enough to bring `kept` below the warning level
+                // (`TOLD_PERCENT`). The broker would then repeat its warning each time `kept` grows back. So `is_told`
+                // is cleared, which allows a new warning, only when `kept` has fallen to half of `bytes_max`.
                 return is_told && kept > bytes_max / 2;
             }
             if self.can_compress().await {
@@ -135,16 +137,16 @@ impl Keeper {
                 );
                 self.events.warn("retention", text);
             }
-            // If the warning was given just now, no records are deleted yet. The next check, a second later,
-            // can delete them.
+            // Users must be warned before records are deleted. If `is_told` is false, the warning was only just given,
+            // so deletion waits for the next call, a second later.
             if !is_told || kept <= bytes_max {
                 return true;
             }
             let largest = self.partitions.iter().max_by_key(|p| p.log.bounds().bytes);
             let Some(largest) = largest else { return true };
             let start = largest.start();
-            // A limit of one byte less than the present size deletes exactly one segment. Records that wait to be
-            // written do not count, because they are not in a segment yet.
+            // To delete exactly one segment, the size limit (`bytes`) is set to one byte less than the size of the
+            // log's segments. That size, `stored_bytes`, excludes records that still wait to be written.
             let bytes = largest.log.bounds().stored_bytes.checked_sub(1);
             let one = Retention { bytes, age_us: None };
             self.keep(largest, &one).await;
@@ -176,7 +178,7 @@ impl Keeper {
     }
 }
 
-/// The maximum disk space that was available for records within the last hour or two.
+/// Tracks the maximum disk space that was available for records during the current and the previous one-hour period.
 struct Room {
     before: u64,
     since: u64,
@@ -184,7 +186,8 @@ struct Room {
 }
 
 impl Room {
-    /// `before` is the space that the disk had for records before the first check, as far as is known.
+    /// Starts tracking. `before` is an estimate of the disk space, in bytes, that was available for records before
+    /// tracking began.
     const fn new(before: u64) -> Self {
         Self { before, since: 0, rounds: 0 }
     }
@@ -201,14 +204,14 @@ impl Room {
 
     fn for_records(&self, reserve_bytes: u64) -> u64 {
         let bytes = self.before.max(self.since);
-        // New records are refused when only `reserve_bytes` are free. So the limit leaves at least twice that amount
-        // free.
+        // New records are refused when only `reserve_bytes` are free. The size limit returned here leaves at least
+        // twice that amount free, so that old records are deleted before new ones are refused.
         (bytes / 100 * RECORDS_PERCENT).min(bytes.saturating_sub(2 * reserve_bytes))
     }
 }
 
-/// The number of checks that found the disk nearly full. Each check that finds enough free space reduces the number by
-/// one.
+/// A counter that shows how long the disk has been nearly full. Each check of the free space raises it by one if the
+/// disk is nearly full, and lowers it by one otherwise.
 struct Shortage(u32);
 
 impl Shortage {
@@ -238,8 +241,8 @@ async fn apply(
     }
     let mut dropped = counts(partition, upto)?;
     if let Some(taken) = cut_short {
-        // A crash has interrupted a purge. The records that it was to delete are already subtracted from the topics'
-        // counts.
+        // A crash interrupted an earlier purge, which had already subtracted the records up to index `taken` from each
+        // topic's record count. They are left out of `dropped`, so that they are not subtracted twice.
         for (topic, records) in counts(partition, taken)? {
             dropped.entry(topic).and_modify(|count| *count = count.saturating_sub(records));
         }

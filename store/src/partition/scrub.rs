@@ -1,9 +1,9 @@
 //! Reads every closed segment (a log file that gets no more records) once a week, slowly. The aim is to find
 //! damage on the disk while other brokers still have an intact copy.
 //!
-//! The first pass begins soon after the start, because the progress of an earlier pass is not stored. Damage
-//! is repaired in the same way as damage that a reader finds: this broker restarts itself, and gets the lost
-//! records from the other brokers. If there are no other brokers, the damaged file is only reported.
+//! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
+//! damage, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from the
+//! other brokers. If there are no other brokers, the damaged file is only reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,14 +33,14 @@ pub struct Scrub {
     pub logs: Vec<(String, Log)>,
     /// The clock.
     pub clock: SharedClock,
-    /// The log of events, which gets the errors.
+    /// The broker's list of events, to which errors are reported.
     pub events: Arc<Events>,
     /// The broker's metrics.
     pub stats: Stats,
 }
 
 impl Scrub {
-    /// Reads the logs until `stop` is cancelled.
+    /// Periodically checks the logs for damage, until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let passes = async {
             tokio::time::sleep(BEGINS_AFTER).await;

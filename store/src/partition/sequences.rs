@@ -1,5 +1,5 @@
-//! Remembers which sequence numbers of each producer's records are stored in a partition, and at which offsets. With
-//! them, a record that a client repeats (with the command PRODUCE_ONCE) is stored only once.
+//! Remembers which sequence numbers of each producer's records are stored in a partition, and at which offsets. This
+//! ensures that a record is stored only once, even if a client repeats it (with the command PRODUCE_ONCE).
 //!
 //! The sequence numbers (sequences) are taken only from committed records, in the order of the log, so that every copy
 //! of the partition remembers the same ones. The leader of the partition uses them to recognize repeats (see
@@ -15,8 +15,9 @@
 //! | a partition | `PRODUCERS_MAX` producers: the one whose newest record is oldest in the log is forgotten first |
 //!
 //! The lowest sequences are forgotten first. A record whose sequence is not above the highest forgotten one may be a
-//! repeat, so it is refused. A record with a higher sequence is accepted, even if the producer has already used far
-//! higher ones. So a client that sends a huge number once can still store records with normal numbers afterwards.
+//! repeat, so it is refused. A new sequence above the forgotten ones is accepted, even if the producer has already used
+//! far higher sequences. So a client that sends a huge number once can still store records with normal numbers
+//! afterwards.
 //!
 //! Invariants: runs are in the order of their sequences, do not overlap, are as long as possible, and lie above
 //! `forgotten`.
@@ -34,20 +35,20 @@ use serde::{Deserialize, Serialize};
 /// from filling the memory. It is high enough, because a real cluster has at most thousands of producers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. They take
-/// 24 MiB. With [`PRODUCERS_MAX`] producers, each gets 64 runs. That covers a minute if the producer sends
-/// once a second.
+/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. This many runs take
+/// 24 MiB, and are 64 for each of [`PRODUCERS_MAX`] producers. 64 runs last a producer for a minute, even if it begins
+/// a new run every second.
 const RUNS_MAX: usize = 1 << 20;
 
-/// A producer's list of sequence numbers is shrunk only if its capacity is larger than this value.
+/// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.
 const ROOM_MIN: usize = 64;
 
-/// Whether the record with a sequence number is stored, as far as the partition remembers.
+/// Whether the record with a given sequence number is already stored, as far as the partition remembers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Known {
     /// The record is stored at this offset.
     Stored(Offset),
-    /// The record is not stored.
+    /// The record has not been stored yet.
     New,
     /// The sequence number is too old to tell whether the record is stored. The value is the highest
     /// forgotten sequence number.
@@ -64,7 +65,8 @@ pub struct Sequences {
 #[derive(Debug, Default)]
 pub struct Table {
     producers: HashMap<Arc<str>, Producer>,
-    // The producers by the offset of their newest record. The one with the lowest offset is forgotten first.
+    // The producers, ordered by the offset of their newest record. When one has to be removed, it is the one with the
+    // lowest offset.
     by_newest: BTreeMap<Offset, Arc<str>>,
     runs: usize,
 }
@@ -72,9 +74,9 @@ pub struct Table {
 #[derive(Debug, Default)]
 struct Producer {
     newest: Offset,
-    /// The highest forgotten sequence number, or 0 if none is forgotten.
+    /// The highest sequence number that was dropped from this table to limit its size, or 0 if none was dropped.
     forgotten: u64,
-    /// The number of sequence numbers that are remembered.
+    /// How many of this producer's sequence numbers are remembered in `runs`.
     stored: u64,
     runs: VecDeque<Run>,
 }
@@ -115,11 +117,13 @@ impl Sequences {
         }
     }
 
-    /// Returns the sequence numbers of the records below an offset, for a checkpoint.
+    /// Returns the data to save in a checkpoint: each producer's sequence numbers for the records before the offset
+    /// `below`.
     #[must_use]
     pub fn save(&self, below: Offset) -> Vec<SavedProducer> {
         let table = self.table.lock();
-        // The producers are in the order of the log, so that all copies write the same checkpoint.
+        // The producers are sorted by the log position of their newest record, so that all replicas write the same
+        // checkpoint.
         let producers =
             table.by_newest.values().filter_map(|id| Some((id, table.producers.get(id)?)));
         producers
@@ -146,7 +150,7 @@ impl Sequences {
         *self.table.lock() = table;
     }
 
-    /// Replaces all sequence numbers by those of a checkpoint of the first version.
+    /// Replaces all sequence numbers with those from a checkpoint in the old format (version 1).
     pub fn restore_pairs(&self, saved: &SavedPairs) {
         let mut records: Vec<_> = saved
             .iter()
@@ -160,7 +164,8 @@ impl Sequences {
             table.store(producer, sequence, offset);
         }
         for producer in table.producers.values_mut() {
-            // The first version forgot all sequence numbers that are more than `SEQUENCE_WINDOW` below the highest one.
+            // Checkpoints of AKLight's first version omit all sequence numbers that are more than `SEQUENCE_WINDOW`
+            // below the highest one. So these numbers are marked as `forgotten`.
             let highest = producer.runs.back().map_or(0, Run::last);
             producer.forgotten = highest.saturating_sub(SEQUENCE_WINDOW + 1);
         }
@@ -179,8 +184,8 @@ impl Table {
         let Some(producer) = self.producers.get_mut(id) else {
             return self.begin(id.into(), sequence, offset);
         };
-        // No leader accepts a record whose sequence number is stored or forgotten. If the log holds such a record all
-        // the same, every copy of the partition ignores the number.
+        // No leader accepts a record whose sequence number is already stored or is too old to check. If the log holds
+        // such a record anyway, every copy of the partition ignores its sequence number.
         if producer.look(sequence) != Known::New {
             return;
         }
@@ -213,9 +218,9 @@ impl Table {
         if self.runs <= RUNS_MAX {
             return;
         }
-        // If several producers tie for the most runs of sequence numbers, the offset of each producer's
-        // newest record breaks the tie. These offsets always differ, so every copy of the partition
-        // chooses the same producer.
+        // If several producers tie for the most runs (ranges of consecutive sequence numbers), the offset of each
+        // producer's newest record breaks the tie. These offsets always differ, so every copy of the partition chooses
+        // the same producer.
         let most = |producer: &&mut Producer| (producer.runs.len(), Reverse(producer.newest));
         if let Some(producer) = self.producers.values_mut().max_by_key(most) {
             let before = producer.runs.len();
@@ -235,7 +240,7 @@ impl Producer {
         run.and_then(|run| run.offset_of(sequence)).map_or(Known::New, Known::Stored)
     }
 
-    /// Returns the number of this producer's runs that begin at or before a sequence number.
+    /// Returns how many of this producer's runs (ranges of consecutive sequence numbers) begin at or before `sequence`.
     fn behind(&self, sequence: u64) -> usize {
         match self.runs.back() {
             // This is the usual case: the sequence numbers of the producer increase.
@@ -244,7 +249,7 @@ impl Producer {
         }
     }
 
-    /// Adds the sequence number of a new record, whose offset is higher than all others.
+    /// Adds the sequence number of a new record. `offset` must be higher than all offsets that were added before.
     fn store(&mut self, sequence: u64, offset: Offset) {
         (self.newest, self.stored) = (offset, self.stored + 1);
         let behind = self.behind(sequence);
@@ -255,7 +260,8 @@ impl Producer {
         }
     }
 
-    /// Forgets the lowest sequence numbers until at most `runs_max` runs and [`SEQUENCE_WINDOW`] numbers are left.
+    /// Forgets the lowest sequence numbers until at most [`SEQUENCE_WINDOW`] numbers are left, in at most `runs_max`
+    /// runs (ranges of consecutive numbers).
     fn forget(&mut self, runs_max: usize) {
         let too_many = self.runs.len().saturating_sub(runs_max);
         for run in self.runs.drain(..too_many) {
@@ -291,13 +297,13 @@ impl Run {
         (nth < self.len).then(|| Offset(self.offset.0 + nth))
     }
 
-    /// Whether `sequence` and `offset` directly follow the run's last sequence number and last offset. They
-    /// must not be lower than the run's first sequence number and first offset.
+    /// Whether `sequence` and `offset` directly follow the run's last sequence number and last offset. The caller must
+    /// not pass values below the run's first sequence number and first offset.
     fn is_followed_by(&self, sequence: u64, offset: Offset) -> bool {
         sequence - self.first == self.len && offset.0 - self.offset.0 == self.len
     }
 
-    /// Returns the run without its first `len` sequence numbers, or `None` if none is left.
+    /// Returns this run of consecutive sequence numbers without the first `len` of them, or `None` if none is left.
     fn without(&self, len: u64) -> Option<Self> {
         let left = self.len - len;
         (left > 0).then(|| Self {
@@ -307,7 +313,7 @@ impl Run {
         })
     }
 
-    /// Returns the part of the run whose records are below an offset.
+    /// Returns the part of this run of sequence numbers whose records are stored before `offset`.
     fn below(&self, offset: Offset) -> Option<Self> {
         let len = self.len.min(offset.0.saturating_sub(self.offset.0));
         (len > 0).then_some(Self { len, ..*self })
@@ -381,7 +387,8 @@ mod tests {
         sequences.store((1..1000).step_by(2).map(|n| ("early", n, Offset(n))));
         let mut offset = 1000;
         for id in 0..200 {
-            // No two sequence numbers are consecutive, so each forms a run of its own.
+            // Consecutive sequence numbers would be stored together as one run. None of these are consecutive, so each
+            // needs a run of its own.
             let id = format!("p{id}");
             sequences.store((0..SEQUENCE_WINDOW).map(|n| {
                 offset += 1;
@@ -393,8 +400,8 @@ mod tests {
             |table: &Table| table.producers.values().map(|p| p.runs.capacity()).sum::<usize>();
         assert!(sequences.read(room) <= 4 * RUNS_MAX);
         assert!(matches!(look(&sequences, "p0", 1), Known::Forgotten(_)));
-        // A producer with few runs of sequence numbers keeps them, although other producers have many. It
-        // does not matter whether it sent its records before the others ("early") or after them ("late").
+        // The table is full, but a producer with few runs (ranges of consecutive sequence numbers) loses none of them.
+        // It does not matter whether it sent its records before the other producers ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
             assert_eq!(look(&sequences, "early", n), Known::Stored(Offset(n)));
         }
@@ -433,8 +440,8 @@ mod tests {
     }
 
     fn records() -> impl Strategy<Value = Vec<(u8, u64)>> {
-        // There are few producers. Their sequence numbers are partly consecutive, with jumps
-        // between. So some numbers are repeats, and some lie between earlier ones.
+        // A few producers send series of consecutive sequence numbers, and each series starts at a random number. So
+        // some numbers are repeats, and some fill gaps between earlier ones.
         let jump = prop_oneof![0_u64..40, 0_u64..40_000, Just(u64::MAX - 1)];
         let run = (0_u8..4, jump, 1_u64..3_000);
         let count = |(who, from, len): (u8, u64, u64)| {
@@ -480,7 +487,7 @@ mod tests {
             prop_assert_eq!(sent.save(END), whole.save(END));
         }
 
-        /// Compares the result with a plain table that holds each sequence number by itself.
+        /// Compares `Sequences` with a simple model: a hash map with one entry for each sequence number.
         #[test]
         fn every_sequence_is_found_where_it_was_stored_or_refused(records in records()) {
             let sequences = Sequences::default();

@@ -1,13 +1,14 @@
-//! Decides whether records that another broker passes on over a stream are still accepted.
+//! Decides whether this broker, as a partition's leader, still accepts the records that another broker forwards over a
+//! stream.
 //!
-//! A broker passes records on over one stream at a time. When a stream breaks, the broker begins a new one. Records
-//! from the old stream must then not be stored after records from the new one, because the records of one connection
-//! would change their order. So each stream gets a number when it begins, and only the newest stream of each broker is
-//! valid. It is valid only in the term in which it began. Otherwise a broker that loses the lead and gets it back could
-//! store old records after newer ones.
+//! A broker forwards records over one stream at a time. When a stream breaks, the broker begins a new one. Records from
+//! the old stream must then not be stored after records from the new one, because the records of one connection would
+//! change their order. So each stream gets a number when it begins, and only the newest stream of each broker is valid.
+//! A stream is also valid only in the Raft term in which it began. Otherwise a broker that loses the lead and gets it
+//! back could store old records after newer ones.
 //!
-//! A stream also ends when one of its batches is refused because this broker no longer leads. The other broker can send
-//! that batch to the next leader, and the batches after it must not be stored first.
+//! A stream also ends when one of its batches is refused because this broker no longer leads. The forwarding broker can
+//! send the refused batch to the next leader. The stream's later batches must not be stored before the refused one.
 
 use std::collections::HashMap;
 
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 pub(super) struct StreamId {
     from: BrokerId,
     number: u64,
-    /// The Raft term in which the stream began. Its records are appended to the log in no other term.
+    /// The Raft term in which the stream began. The stream's records may be appended to the log only in this term.
     pub(super) term: Term,
 }
 

@@ -105,8 +105,8 @@ impl Sequencer for Member {
                 state.entries.push(proposal);
                 state.told.push(Some(tell));
             } else {
-                // This broker no longer leads, but may not know it yet. So the entry that it appends
-                // never reaches another broker.
+                // This broker no longer leads, but may not know it yet. Any entry that it still appends never reaches
+                // another broker.
                 let dice = raft.dice.clone();
                 let knows = *raft.roles[self.me as usize].borrow() != Role::Leads(term);
                 tokio::spawn(async move {
@@ -126,7 +126,7 @@ impl Sequencer for Member {
 }
 
 impl Raft {
-    /// Commits the next entries, on all brokers.
+    /// Commits up to `most` further entries, on all brokers.
     fn commit(&self, most: usize) {
         let mut state = self.state.lock();
         for _ in 0..most {
@@ -235,8 +235,8 @@ impl Network {
         }
     }
 
-    /// Delivers the answers until the stream breaks. The answering broker does not notice the
-    /// break.
+    /// Carries a broker's answers over the simulated network to `arrive`, until the stream breaks. Later answers are
+    /// discarded, so the answering broker does not notice the break.
     async fn carry_back(
         self: Arc<Self>,
         mut answers: Answers,
@@ -330,8 +330,8 @@ impl Broker {
         once: bool,
     ) -> impl Future<Output = Told> + Send + use<> {
         let mut builder = BodyBuilder::new();
-        // A batch of four records gets long keys. It is then too large to be stored in the caller's thread, and goes
-        // through the mailbox.
+        // A batch of four records gets long keys. The batch is then too large to be stored by the caller's own thread,
+        // so it is sent to the mailbox of the partition's actor.
         let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
         let begins_us = self.stamp.next_us(self.stamp.now_us());
         for (time_us, number) in (begins_us..).zip(&numbers) {
@@ -462,7 +462,7 @@ impl World {
         })
     }
 
-    /// Causes elections and lost leases until it is aborted.
+    /// Starts a task that keeps causing elections and making the leader lose its lease, until the task is aborted.
     fn unrest(&self) -> tokio::task::JoinHandle<()> {
         let (dice, raft) = (self.dice.clone(), self.raft.clone());
         tokio::spawn(async move {
@@ -494,7 +494,7 @@ impl World {
         })
     }
 
-    /// Returns the client, the number and the time of each committed record.
+    /// Returns, for each committed record, the client that sent it, the number in its payload, and its timestamp.
     fn log(&self) -> Vec<(String, u64, u64)> {
         let state = self.raft.state.lock();
         let committed = state.entries.iter().take(state.committed);

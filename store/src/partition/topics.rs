@@ -24,7 +24,7 @@ const TOPICS_MAX: usize = 1 << 20;
 /// The statistics of one topic in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicStats {
-    /// The number of records that are kept.
+    /// The number of the topic's records that retention has not deleted yet.
     pub records: u64,
     /// The offset of the newest record.
     pub last: u64,
@@ -48,7 +48,7 @@ impl CountedTopics {
     }
 }
 
-/// The topics as a checkpoint holds them.
+/// The statistics of the topics, in the form that is stored in a checkpoint.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SavedTopics {
     subtracted_upto: Option<u64>,
@@ -70,7 +70,8 @@ impl Topics {
             let newest = TopicStats { records: 1, last: offset.0, last_time_us: time_us };
             match state.stats.get_mut(topic) {
                 Some(stats) => *stats = TopicStats { records: stats.records + 1, ..newest },
-                // A name that is not valid UTF-8 is ignored. Names were checked when the records were accepted.
+                // A topic that is not valid UTF-8 is ignored. That should not happen, because topics are checked when
+                // records are accepted.
                 None => std::str::from_utf8(topic).map_or((), |topic| state.insert(topic, newest)),
             }
         }
@@ -101,8 +102,8 @@ impl Topics {
         self.search(pattern).flatten().collect()
     }
 
-    /// Returns the topics that match a pattern, with their statistics, in several steps. New records can be counted
-    /// between two steps, so a search through many topics does not block the counting for long.
+    /// Returns the topics that match a pattern, with their statistics, in several steps. The lock is released between
+    /// two steps, so a search through many topics does not delay updates of the statistics for long.
     pub fn search<'a>(
         &'a self,
         pattern: &'a Pattern,
@@ -135,8 +136,8 @@ impl Topics {
         self.state.read().subtracted_upto
     }
 
-    /// Subtracts records from the topic counts before retention deletes them. `upto` is the last log entry
-    /// that will be deleted.
+    /// Subtracts the records that retention is about to delete from each topic's record count. `upto` is the last log
+    /// entry that will be deleted.
     pub fn subtract(&self, dropped: &BTreeMap<String, u64>, upto: RaftIndex) {
         let mut state = self.state.write();
         for (topic, records) in dropped {
@@ -151,7 +152,7 @@ impl Topics {
         self.total.store(state.stats.len(), Ordering::Relaxed);
     }
 
-    /// Returns the topics for a checkpoint.
+    /// Returns the topics in the form in which a checkpoint saves them.
     #[must_use]
     pub fn save(&self) -> SavedTopics {
         let state = self.state.read();

@@ -6,9 +6,8 @@
 //! subscription only. To make this possible, each subscription has two offsets in each partition: `start`,
 //! where it began, and `next`, the first record that it has not passed yet.
 //!
-//! A record is sent if it matches a subscription and is at or after that subscription's `next`, unless it was
-//! sent already. It was sent already if it also matches another subscription and lies between the `start` and
-//! the `next` of that other subscription.
+//! A record is sent for subscription A if it matches A and is at or after A's `next`. But the record is skipped if it
+//! also matches a subscription B and lies between B's `start` and B's `next`, because it was already sent for B.
 //!
 //! Subscribers choose their patterns, so a topic may have to be compared with thousands of patterns. A push
 //! therefore stops after a limited number of comparisons, if necessary in the middle of a batch. The next
@@ -29,20 +28,21 @@ use crate::partition::{Partition, Partitions};
 /// bytes per partition, and a branch in the tree of patterns.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
 
-/// A push stops after it has visited this many nodes in the tree of subscribed patterns. That takes a few
-/// milliseconds.
+/// Limits the work of one push, which is one round of sending records to a subscriber. A push matches topics against
+/// the tree of subscribed patterns, and stops after it has visited this many nodes. That takes a few milliseconds.
 pub const MET_MAX: usize = 1 << 16;
 
-/// A push counts as expensive if it visits more nodes of the pattern tree than this limit, because it then
-/// delays other work noticeably.
+/// `push` matches topics against a tree of the subscribed patterns. A call that visits more tree nodes than this counts
+/// as expensive, because it delays other work noticeably.
 const MET_COSTLY: usize = 1 << 12;
 
 #[derive(Debug, Clone)]
 struct SubscriptionPosition {
     start: Vec<Offset>,
-    /// A lower bound for this subscription's position in each partition. The actual position is `next` or
-    /// [`Live::walk`], whichever is higher. `next` initially equals `start`. It is set to the actual position
-    /// whenever `walk` is moved back, which happens when a new subscription starts at older records.
+    /// A lower bound for this subscription's position in each partition. The actual position is the higher of `next`
+    /// and [`Live::walk`], the read position that all subscriptions of the connection share. `next` initially equals
+    /// `start`. When a new subscription starts at older records, this subscription's actual position is first saved in
+    /// `next`, and then `walk` is moved back.
     next: Vec<Offset>,
 }
 
@@ -50,11 +50,12 @@ struct SubscriptionPosition {
 #[derive(Default)]
 pub struct Live {
     places: PatternTree<SubscriptionPosition>,
-    // The offset at which the next push continues to read, by partition. It is the lowest position of any subscription.
+    // The offset at which the next call of `push` continues to read, by partition. It is the lowest position of any
+    // subscription.
     walk: Vec<Offset>,
-    // The highest offset up to which records were ever read for this connection, by partition.
+    // For each partition, the highest offset that reading for this connection has ever reached.
     seen: Vec<Offset>,
-    // An upper limit of the positions of all subscriptions, by partition.
+    // An upper bound for the positions of all subscriptions, by partition.
     furthest: Vec<Offset>,
     // The number of times that a pattern was added or removed.
     changes: u64,
@@ -85,24 +86,25 @@ impl Live {
         self.places.len()
     }
 
-    /// Whether the last push was so expensive that the next one should run where it does not delay other tasks.
+    /// Whether the last push of records to this connection was expensive. If so, the caller should run the next push in
+    /// a way that does not block other tasks.
     #[must_use]
     pub fn is_costly(&self) -> bool {
         self.is_costly
     }
 
-    /// Returns the offset of the next record in a partition that is to be checked for this connection.
+    /// Returns the offset from which a partition's records must still be checked against this connection's
+    /// subscriptions.
     #[must_use]
     pub fn next(&self, partition: PartitionId) -> Offset {
         self.walk[partition.0 as usize]
     }
 
-    /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never
-    /// past a record that still has to be sent for another pattern.
+    /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never past a
+    /// record that still has to be sent for another subscribed pattern.
     ///
-    /// A client may acknowledge a record that it received over an earlier connection, and that this connection
-    /// has not reached yet. If the client has only one pattern, it must have received all earlier records
-    /// too, so they are not sent again.
+    /// A client may have received a record over an earlier connection, and acknowledge it before this connection has
+    /// sent it. A client with only one pattern has then received all earlier records too, so they are not sent again.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
         let (at, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {
@@ -114,7 +116,8 @@ impl Live {
         next.min(self.walk[at])
     }
 
-    /// Adds a pattern that starts at these offsets. A pattern that exists already keeps its position.
+    /// Subscribes to a pattern. `start` holds the offset in each partition at which delivery begins. Does nothing if
+    /// the pattern is already subscribed to.
     pub fn subscribe(&mut self, pattern: &Pattern, start: Vec<Offset>) {
         if self.places.get(pattern).is_some() {
             return;
@@ -186,8 +189,9 @@ impl Live {
         Ok(pushed)
     }
 
-    /// Returns the records of a partition that are to be sent to the subscriptions, from an offset on. `end` is the
-    /// high watermark, and `met` counts the nodes of the pattern tree that this push has visited.
+    /// Returns a filter that selects which of a partition's records to send to the subscriptions, starting at `from`.
+    /// `end` is the high watermark. `met` is a counter that lets the caller limit the work: the filter increments it
+    /// for each node visited in the tree of subscribed patterns.
     #[must_use]
     pub fn due<'a>(
         &'a self,
@@ -199,7 +203,7 @@ impl Live {
         Due { live: self, partition, from, end, met }
     }
 
-    /// Notes that all records before an offset were checked for this connection.
+    /// Notes that all records before `reached` were checked against this connection's subscriptions.
     pub fn reach(&mut self, partition: PartitionId, reached: Offset) {
         let at = partition.0 as usize;
         self.walk[at] = reached;
@@ -214,15 +218,15 @@ pub struct Due<'a> {
     live: &'a Live,
     /// The partition.
     pub partition: PartitionId,
-    /// The first offset that is checked.
+    /// The offset from which records are matched against the subscriptions.
     pub from: Offset,
     /// The high watermark: the offset after the last record that readers may see.
     pub end: Offset,
     met: &'a Cell<usize>,
 }
 
-/// Processes a batch. Returns the number of its records that were sent, and the offset after the last one that was
-/// checked.
+/// A callback that sends a batch's matching records to a subscriber. It returns how many records it sent, and the
+/// offset after the last record that it examined.
 pub type Take<'a> = &'a mut dyn FnMut(&Due<'_>, &Batch) -> Result<(u64, Offset), StoreError>;
 
 impl Due<'_> {
@@ -234,9 +238,9 @@ impl Due<'_> {
     ) -> Result<Offset, StoreError> {
         let end = self.end;
         if !reader::is_near(self.from, end) {
-            // The log's index is locked during this search, so the search must not take long. Once this push has
-            // reached its limit of pattern comparisons, every topic counts as wanted, which ends the search. The
-            // records are then checked after they are read.
+            // `next_with_topics` searches the log's index for the next records with a wanted topic. The index is locked
+            // meanwhile, so the search must be short. Once too many patterns have been compared (`is_out_of_time`),
+            // `wanted` accepts every topic, which ends the search. The records are then filtered after they are read.
             let wanted = |topic: &str| self.is_out_of_time() || self.is_wanted(topic);
             self.from = partition.log.next_with_topics(self.from, end, &wanted);
         }
@@ -260,7 +264,8 @@ impl Due<'_> {
         Ok(reached)
     }
 
-    /// Calls `sink` with the records of a batch that are to be sent, and returns their number.
+    /// Calls `sink` with each record of `batch` that the subscriptions must receive. Returns the number of these
+    /// records.
     ///
     /// # Errors
     /// When the stored records do not decode.
@@ -283,14 +288,15 @@ impl Due<'_> {
         self.live.changes
     }
 
-    /// Whether no subscription is ahead of the others in this partition. If so, the topic alone decides
-    /// whether a record is sent.
+    /// Whether no subscription has already read past the offset `from` in this partition. If none has, a record's topic
+    /// alone decides whether the record is sent.
     #[must_use]
     pub fn is_even(&self) -> bool {
         self.live.furthest[self.partition.0 as usize] <= self.from
     }
 
-    /// Whether this push has reached its limit of visited nodes in the pattern tree (`MET_MAX`), and has to stop.
+    /// Whether the current call of `push` has done too much work and must stop. The work is the number of nodes visited
+    /// in the tree of subscribed patterns, and the limit is `MET_MAX`.
     #[must_use]
     pub fn is_out_of_time(&self) -> bool {
         self.met.get() > MET_MAX
@@ -307,7 +313,8 @@ impl Due<'_> {
         any
     }
 
-    /// Whether the record at an offset is to be sent.
+    /// Whether the record at `offset` must be sent to the subscriber. It must if a subscription that matches `topic`
+    /// has not passed `offset` yet, and the record was not already sent for another subscription.
     #[must_use]
     pub fn is_due(&self, offset: Offset, topic: &str) -> bool {
         let at = self.partition.0 as usize;

@@ -1,7 +1,7 @@
-//! Finds the newest record of each topic, by the topic statistics of the partitions.
+//! Finds the newest record of each topic, using the statistics that each partition keeps about its topics.
 //!
-//! A topic without a key may have records in several partitions. Its newest record is the one that was received last.
-//! The times of the records show which one that is; offsets of different partitions cannot be compared.
+//! Records without a key may spread a topic over several partitions. The topic's newest record is the one that was
+//! received last. The times of the records show which one that is; offsets of different partitions cannot be compared.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -69,8 +69,9 @@ pub fn newest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<Newest> {
     all.into_iter().collect()
 }
 
-/// Calls `sink` with these records in the order of the log, and returns their number. Each batch is read only once,
-/// however many of the records it holds. Records that were deleted or damaged in the meantime are skipped.
+/// Passes the records listed in `all` to `sink` in the order of the log, and returns how many were passed. Each batch
+/// is read only once, however many of the records it holds. Records that were deleted or damaged in the meantime are
+/// skipped.
 ///
 /// # Errors
 /// When the disk does not answer, or the stored records do not decode.

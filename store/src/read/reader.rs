@@ -11,9 +11,9 @@ use crate::partition::Partition;
 /// little, and small enough that many readers can each have a buffer of this size.
 const READ_BYTES: usize = 256 << 10;
 
-/// The size in bytes of the first read, and of each read that follows skipped records. It is about the
-/// length of a block of the log's index. It is small because records are skipped only if the wanted topics
-/// are rare. A larger read would then mostly return records of other topics.
+/// The size in bytes of the first read, and of each read that follows skipped records. This is roughly the amount of
+/// data that one block of the log's index covers. Records are skipped only if the wanted topics are rare, so a larger
+/// read would mostly return records of other topics.
 const FIRST_READ_BYTES: usize = 16 << 10;
 
 /// The maximum number of records that are scanned without an index. For so few records, an index lookup would take
@@ -39,7 +39,7 @@ impl Stride {
         self.0
     }
 
-    /// Whether this is the first read of the log, or the first one after records were skipped.
+    /// Returns true for the first read of a pass over the log, and for the first read after records were skipped.
     pub const fn is_first(&self) -> bool {
         self.0 == FIRST_READ_BYTES
     }

@@ -15,8 +15,8 @@ use crate::costly::Costly;
 use crate::error::StoreError;
 use crate::partition::Partition;
 
-/// If a partition has more topics than this limit, the search for the next wanted record counts as expensive
-/// work.
+/// A search for matching records is slow in a partition that has more than this many topics. Such searches run one at a
+/// time (see `Costly`), so that they do not delay other clients.
 const TOPICS_MANY: usize = 16 << 10;
 
 /// The number of bytes that a scan reads before it lets other tasks run. Reading them takes less than a millisecond.
@@ -26,7 +26,7 @@ const TURN_BYTES_MAX: usize = 256 << 10;
 /// Decides which topics are wanted.
 pub struct TopicFilter {
     matcher: Matcher,
-    /// The same test as `matcher`, in the form in which the log applies it to the topic names in its indexes.
+    /// The same test as `matcher`, as a closure. The log calls it with the topic names in its indexes.
     test: Box<dyn Fn(&str) -> bool + Send + Sync>,
     /// Searches the bytes of a batch for the topic's name, if only one topic is wanted. This takes a fraction of the
     /// time needed to go through the batch's records.
@@ -54,7 +54,9 @@ impl TopicFilter {
         self.only.as_ref().and_then(|only| std::str::from_utf8(only.needle()).ok())
     }
 
-    /// Whether stored records may have a wanted topic. A batch contains the full name of each of its topics.
+    /// Whether the encoded records in `body` may include a wanted topic. If only one topic is wanted, the bytes are
+    /// searched for its name. This works because a batch contains the full name of each of its topics. Otherwise the
+    /// result is always true.
     fn may_be_in(&self, body: &[u8]) -> bool {
         self.only.as_ref().is_none_or(|only| only.find(body).is_some())
     }
@@ -62,7 +64,7 @@ impl TopicFilter {
 
 /// Consecutive stored records: a batch, or a part of one.
 pub struct Piece {
-    /// The first offset that is wanted. The piece may begin before it.
+    /// The first offset that is wanted. The records in `stored` may begin before it.
     pub from: Offset,
     stored: Stored,
 }
@@ -139,7 +141,7 @@ impl<'a> Scan<'a> {
         self.next
     }
 
-    /// Returns the next records that may be wanted, or `None` at the end.
+    /// Returns the next records that may match the topic filter, or `None` at the end of the scan.
     ///
     /// # Errors
     /// When records were deleted or are damaged, or the disk does not answer.
@@ -166,8 +168,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Skips to the next offset that may hold a wanted record, and reads from there. The result is a part of a
-    /// batch if the read covered only that part and the part may hold a wanted record.
+    /// Skips to the next offset that may hold a wanted record, and reads from there. Whole batches are stored in
+    /// `self.batches`. If only a part of a batch was read, that part is returned, unless it cannot hold a wanted
+    /// record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
         self.from = if reader::is_near(*next, *end) {

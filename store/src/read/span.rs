@@ -21,18 +21,19 @@ use crate::partition::Partition;
 /// read, so that the caller's limit on bytes also limits the number of searches.
 const READ_COST_BYTES: usize = 4 << 10;
 
-/// The names of the wanted topics of a partition. The topic of every record, wanted or not, is looked up in
-/// this set, because comparing it with the patterns would take several times as long.
+/// The names of the wanted topics of a partition. Each record that is read is tested by looking up its topic in this
+/// set. Matching the topic against the patterns would take several times as long.
 pub struct Names {
     names: HashSet<Box<[u8]>>,
-    /// Searches a batch for the common prefix of all wanted topic names. This takes a tenth of the time needed to go
-    /// through the batch's records and look up each name.
+    /// Searches the bytes of a batch for the prefix that all wanted topic names share. A batch without this prefix has
+    /// no wanted record. The search takes a tenth of the time needed to go through the batch's records and look up each
+    /// name.
     beginning: Finder<'static>,
 }
 
 impl Names {
-    /// Returns the topics that match one of `patterns`, pass `test`, and have a record at or after `since_us`
-    /// (microseconds since the Unix epoch).
+    /// Returns the topics that match one of `patterns`, are accepted by the function `test`, and have a record at or
+    /// after `since_us` (microseconds since the Unix epoch).
     #[must_use]
     pub fn of(
         partition: &Partition,
@@ -54,8 +55,8 @@ impl Names {
     }
 
     /// Whether a batch may have a record on one of the wanted topics. A batch contains the full name of each of its
-    /// topics, so its bytes can be searched without decoding them. Skipping a batch that does not decode loses nothing,
-    /// because its records could not be returned anyway.
+    /// topics, so its bytes can be searched without decoding them. The search may miss a name in a corrupt batch, but
+    /// the records of such a batch could not be returned anyway.
     fn may_be_in(&self, batch: &Batch) -> bool {
         self.beginning.find(&batch.body).is_some()
     }
@@ -80,8 +81,8 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
     Some(When::of(partition).came_in_us(start, batches.first()?.header.first_time_us))
 }
 
-/// Calls `sink` with the records on these topics that were received within the span (microseconds since the Unix
-/// epoch), in order. Subtracts the bytes read from `budget`. Returns whether the span was read to its end.
+/// Calls `sink`, in order, with each record that has a topic in `names` and was received within `span` (microseconds
+/// since the Unix epoch). Subtracts the bytes read from `budget`. Returns whether the span was read to its end.
 ///
 /// # Errors
 /// When the disk does not answer.
@@ -104,7 +105,8 @@ pub fn walk(
     Ok(true)
 }
 
-/// Reads the records of the time span in one stretch of the partition. Within a stretch, timestamps never decrease.
+/// Reads the records whose timestamps are in `span` from one stretch. A stretch is a part of the partition in which
+/// timestamps never decrease.
 fn walk_stretch(
     partition: &Partition,
     names: &Names,
@@ -136,9 +138,10 @@ fn walk_stretch(
         for batch in &batches {
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let came_in_us = when.came_in_us(base_offset, first_time_us);
-            // A timestamp in the future is wrong, so `came_in_us` replaces it. All later timestamps in this
-            // part of the partition are in the future too, and get the same replacement. So if `came_in_us`
-            // is before the span, none of these records is in the span.
+            // If the batch's timestamp (`first_time_us`) is far in the future, it is wrong, and `came_in_us` is an
+            // earlier estimate of when the batch really arrived. Timestamps never decrease in this part of the
+            // partition, so all later batches are in the future too and get the same estimate. If the estimate is
+            // before `span`, none of them is wanted, and the search can stop.
             let is_before = came_in_us < first_time_us && came_in_us < span.start;
             if is_before || came_in_us >= span.end {
                 return Ok(true);

@@ -1,13 +1,14 @@
 //! Determines when records were received, for readers that search by time.
 //!
 //! A record gets its timestamp from the broker that receives it, and the leader of its partition may correct the
-//! timestamp (see `stamp.rs`). If a clock was ahead and is then set back, the timestamp is in the future, and the
-//! partition's next timestamps are lower. So a partition consists of stretches, within which timestamps never decrease.
-//! Usually there is only one stretch. A search for a time searches each stretch. A timestamp in the future is replaced
-//! by the latest time at which the record can have been received: when a later stretch began, or now.
+//! timestamp (see `stamp.rs`). If a clock runs ahead and is then set back, the records written before the correction
+//! have timestamps in the future, and later records have lower timestamps. So a partition consists of stretches, within
+//! which timestamps never decrease. Usually there is only one stretch. A search by time looks at each stretch
+//! separately. A timestamp in the future is replaced by the latest time at which the record can have been received:
+//! when a later stretch began, or now.
 //!
-//! Not handled: a timestamp is recognized as wrong only while it is more than `AHEAD_US_MAX` in the future. From then
-//! on, the record counts as received at that time.
+//! Not handled: a timestamp is recognized as wrong only while it is more than `AHEAD_US_MAX` in the future. Once the
+//! clock has come closer than that, the wrong timestamp is taken as the time at which the record was received.
 
 use std::cell::OnceCell;
 
@@ -20,11 +21,12 @@ use crate::stamp::AHEAD_US_MAX;
 /// A part of a partition in which the records' timestamps never decrease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stretch {
-    /// The offset of the stretch's first record.
+    /// The offset of the first record in this part of the partition.
     pub from: Offset,
-    /// The offset after the stretch's last record.
+    /// The offset after the last record of this part of the partition.
     pub end: Offset,
-    /// The latest time at which the records of the stretch can have been received: when a later stretch began, or now.
+    /// The latest time at which these records can have been received. It is the time at which a later part of the
+    /// partition (`Stretch`) began, or the current time if there is no later part.
     over_us: u64,
 }
 
@@ -45,8 +47,9 @@ impl<'a> When<'a> {
     /// Returns the parts of the partition in which timestamps never decrease, in order.
     pub fn stretches(&self) -> &[Stretch] {
         self.stretches.get_or_init(|| {
-            // A stretch is a part of the log in which timestamps never decrease. Its records were received before any
-            // later stretch began.
+            // A stretch is a part of the log in which timestamps never decrease. `over_us` is the latest time at which
+            // its records can have been received. They were received before any later stretch began, so `over_us` is at
+            // most the start time of each later stretch.
             let (mut end, mut over_us) = (Offset(u64::MAX), self.now_us);
             let mut stretches: Vec<_> = (self.partition.log.times().into_iter().rev())
                 .map(|Times { from, begin_us }| {
@@ -60,7 +63,8 @@ impl<'a> When<'a> {
         })
     }
 
-    /// Returns when the record at an offset was received. `time_us` is its timestamp.
+    /// Returns when the record at the offset `at` was received. This is its timestamp `time_us`, unless the timestamp
+    /// is far in the future. In that case, returns the latest time at which the record can have been received.
     #[must_use]
     pub fn came_in_us(&self, at: Offset, time_us: u64) -> u64 {
         if time_us <= self.now_us.saturating_add(AHEAD_US_MAX) {

@@ -13,9 +13,9 @@
 //! fell from 154 to 84 µs. A test in `tests.rs` checks that the answers are the same as with openraft.
 //!
 //! The files are the same as those that openraft writes, so this mode and openraft can each open the files that the
-//! other has written. Each start takes the next term. When a second copy is added, this mode ends and openraft starts
-//! on the same log ([`Group::open_to_others`](super::Group)), so the two never write at the same time. A group that
-//! loses its other copies stays with openraft until the broker is restarted.
+//! other has written. Each start of the broker begins a new term. When a second copy is added, this mode ends and
+//! openraft starts on the same log ([`Group::open_to_others`](super::Group)), so the two never write at the same time.
+//! A group that loses its other copies stays with openraft until the broker is restarted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +50,8 @@ pub(super) struct Alone {
     applying: Mutex<()>,
     /// The index of the first entry that is not synced to disk yet.
     synced: AtomicU64,
-    /// Wakes the task that applies entries. This is needed when an entry was synced and its caller does not apply it.
+    /// Wakes the task that applies entries. This is needed when an entry was synced, and the caller that proposed the
+    /// entry will not apply it itself.
     woken: Notify,
     /// Why no more entries can be written, or `None` if they can.
     failed: watch::Sender<Option<String>>,
@@ -69,8 +70,8 @@ struct Waiting {
     answer: oneshot::Sender<Applied>,
 }
 
-/// A guard that reports the result of writing an entry when it is dropped. The log drops the guard after it has
-/// written the entry, or earlier if the log fails or is closed.
+/// When this guard is dropped, it reports whether an entry was written. The log drops the guard after it has written
+/// the entry, or earlier if the log fails or is closed.
 struct Written {
     to: Arc<Alone>,
     index: u64,
@@ -100,8 +101,9 @@ impl Drop for Written {
 }
 
 impl Alone {
-    /// Begins to lead a group if its log and its checkpoint show that only this broker has ever had a copy. Applies all
-    /// entries of the log. Returns `None` if other brokers have copies, or if no broker is known to have one.
+    /// Makes this broker the leader of a Raft group and applies all entries of the log. This requires that the
+    /// checkpoint and all later entries name this broker as the only member. Returns `None` if they name another
+    /// broker, or no member at all.
     pub(super) async fn start(
         me: BrokerId,
         log: &Log,
@@ -114,7 +116,7 @@ impl Alone {
         let last = log.bounds().last;
         let voted = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let term = voted.max(last.map_or(0, |(term, _)| term.0)) + 1;
-        // The vote must be on the disk before the first entry of this term.
+        // The broker's vote for itself must be on disk before the first entry of the new term is written.
         store.save_vote(&Vote::from_leader_id(LeaderId { term, voted_for: me.0 }, true)).await?;
         let end = last.map_or(0, |(_, index)| index.0 + 1);
         let mut next = first_unapplied(state);
@@ -127,8 +129,8 @@ impl Alone {
             }
         }
         let order = Order { index: end, offset: log.bounds().end_offset, is_closed: false };
-        // If the last entries of the log are damaged, report their records as lost here. Normally the next
-        // readable entry reveals such a loss, but there is none.
+        // If the last entries of the log are damaged, report their records as lost here. Normally the next readable
+        // entry reveals such a loss, but no entry follows them.
         state.lose_up_to(order.offset);
         let this = Arc::new(Self {
             term,
@@ -166,7 +168,8 @@ impl Alone {
             return Err(ProposeError::NoLeader);
         }
         let (index, records) = (order.index, proposal.body.records);
-        // The offset is added here, so that it need not be looked up in the log when the entry is applied.
+        // The proposal carries the offset of its first record (`base_offset`), so that the offset need not be looked up
+        // in the log when the entry is applied.
         let proposal = Proposal { base_offset: Some(order.offset), ..proposal };
         let entry = Entry { log_id: log_id(self.term, index), payload: Payload::Normal(proposal) };
         let stopped = |error: &dyn std::fmt::Display| ProposeError::Stopped(error.to_string());
@@ -184,8 +187,8 @@ impl Alone {
         order.index += 1;
         order.offset = Offset(order.offset.0 + u64::from(records));
         drop(order);
-        // If the entry is synced already, it is applied here. Otherwise the log syncs it later, and then
-        // wakes the task that applies entries.
+        // If the entry is synced already, this call applies it. Otherwise a background task applies it after the sync.
+        // Clearing `is_here` tells the log's callback to wake that task.
         is_here.store(false, Ordering::SeqCst);
         if self.synced.load(Ordering::SeqCst) > index {
             self.apply();
@@ -208,7 +211,7 @@ impl Alone {
         }
     }
 
-    /// Returns whether an entry was applied.
+    /// Applies the waiting entries that are synced to disk. Returns true if at least one was applied and none failed.
     fn apply_synced(&self) -> bool {
         let _turn = self.applying.lock();
         let mut has_applied = false;
@@ -224,7 +227,8 @@ impl Alone {
                 Ok(told) => drop(answer.send(told)),
                 Err(error) => {
                     self.fail(&error);
-                    // The state may contain a part of this entry, so no checkpoint of it may be written.
+                    // The entry may have been partly applied, so `false` is returned to keep the caller from writing
+                    // the state to a checkpoint.
                     return false;
                 }
             }
@@ -243,7 +247,8 @@ impl Alone {
                 return;
             }
         }
-        // These entries will not be applied. Dropping them ends the wait of their callers.
+        // After a failure, the entries in `waiting` will never be applied. Dropping them wakes the callers that wait
+        // for them.
         self.order.lock().await.is_closed = true;
         self.waiting.lock().clear();
     }

@@ -1,13 +1,12 @@
-//! Requests that any broker may make to a Raft group, whichever broker leads it: to store a command, and to report
-//! up to which entry the group is committed.
+//! Two requests that any broker may make to a Raft group, whichever broker leads it. One stores a command in the log.
+//! The other asks for the group's commit index.
 //!
 //! Both requests go to the leader, which may be this broker or another one. Both are repeated until the time is up,
 //! because the leader may be changing. So a command must be safe to store twice. All commands of the metadata are.
 //!
-//! Every read that reaches the end of this broker's copy has to ask how far the group is committed. So several
-//! readers share one such request ([`Questions`]). The leader always asks a majority before it answers. It does not
-//! rely on a leader lease, because a follower forgets the lease when it is restarted, and may vote for another
-//! leader.
+//! Every read that reaches the end of this broker's copy of the log has to ask for the commit index. So several readers
+//! share one such request ([`Questions`]). The leader always asks a majority before it answers. It does not rely on a
+//! leader lease, because a follower forgets the lease when it is restarted, and may vote for another leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,9 +65,10 @@ impl Group {
     /// When the time is up, or the group has stopped.
     pub async fn barrier(&self, wait: Duration) -> Result<(), ProposeError> {
         if self.state.is_only_copy() && matches!(self.role(), Role::Leads(_)) {
-            // There is nothing to wait for: no other broker has a copy, and this broker applies each entry
-            // before it acknowledges it. The role is checked too, because a broker that has just joined may
-            // be applying old entries that name another broker as the only copy. Such a broker does not lead.
+            // There is nothing to wait for: no other broker has a copy, and this broker applies each entry before it
+            // acknowledges it. The role is checked too, because `is_only_copy` can be wrong on a broker that has just
+            // joined. That broker may be replaying entries from a time when another broker had the only copy, but it is
+            // not the leader.
             return Ok(());
         }
         let until = Instant::now() + wait;
@@ -76,12 +76,13 @@ impl Group {
         self.reach(index, until).await
     }
 
-    /// Asks the leader for the last committed entry of the group. Callers may share a request, but each uses
-    /// only a request that was sent after its own call began.
+    /// Asks the leader for the last committed entry of the group. Concurrent callers may share one request. A caller
+    /// never uses a request that was sent before its call began, because the answer could be outdated.
     async fn committed_anywhere(&self, until: Instant) -> Result<Option<RaftIndex>, ProposeError> {
         let Questions { sent, answered } = &*self.questions;
         let before = sent.load(Ordering::Acquire);
-        // Callers that wait for this lock while a request to the leader is running share the next request.
+        // This lock is held during a request to the leader. Callers that arrive meanwhile wait for the lock. One of
+        // them then sends the next request, and all of them use its answer.
         let mut answered = answered.lock().await;
         if answered.question <= before {
             let question = sent.fetch_add(1, Ordering::AcqRel) + 1;
@@ -130,7 +131,8 @@ impl Group {
         Ok(wire::encode_index(self.applied()))
     }
 
-    /// Answers a request that another broker has sent with [`Self::barrier`].
+    /// Answers another broker's request for the last committed entry. That broker sends the request in
+    /// [`Self::barrier`].
     pub(super) async fn answer_barrier(&self) -> Result<Bytes, PeerError> {
         let confirmed = self.confirm().await;
         confirmed.map(wire::encode_index).map_err(|error| PeerError::Refused(error.to_string()))
@@ -146,7 +148,7 @@ impl Group {
         self.propose(command.clone(), term).await
     }
 
-    /// Returns how far the group is committed, after a majority has confirmed that this broker still leads.
+    /// Returns the commit index of the Raft group, after a majority has confirmed that this broker still leads.
     async fn confirm(&self) -> Result<Option<RaftIndex>, ProposeError> {
         let Some(raft) = self.raft() else { return Ok(self.applied()) };
         let read = raft.ensure_linearizable(ReadPolicy::ReadIndex).await;

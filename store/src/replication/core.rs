@@ -23,7 +23,7 @@ pub(super) enum Core {
     Raft(Raft<Types, StateMachine>),
 }
 
-/// Starts an election in which this broker asks for the votes.
+/// Starts an election with this broker as the candidate.
 pub(super) async fn elect(raft: &Raft<Types, StateMachine>) -> io::Result<()> {
     raft.trigger().elect(false).await.map_err(io::Error::other)
 }
@@ -55,12 +55,13 @@ fn raft_config(id: GroupId) -> io::Result<Config> {
         election_timeout_min: 250,
         election_timeout_max: 450,
         enable_pre_vote: Some(true),
-        // A restarted leader must not continue in its old term. `Role::Leads` promises that the leader has
-        // applied the entries from before it took over, but its log may hold unapplied entries of that term.
+        // A restarted leader must not continue in its old term. Its log may hold unapplied entries of that term, but
+        // `Role::Leads` promises that a leader has applied all entries from before it took over.
         enable_leader_restore: Some(false),
         max_payload_entries: 64,
         max_append_entries: Some(256),
-        // Retention decides when entries are purged, and asks for the snapshot.
+        // openraft makes no snapshots by itself. Retention decides when to purge entries, and requests a snapshot
+        // first.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: 0,
         purge_batch_size: 1,

@@ -23,8 +23,8 @@ pub fn too_new(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
-/// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release
-/// wrote the data folder, because the folder is not damaged and that error already says what to do.
+/// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release wrote the
+/// data folder, because the folder is then not damaged, and `cause` already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
     if cause.to_string().contains(TOO_NEW) {
         return "";

@@ -2,8 +2,8 @@
 //!
 //! [`Group::propose`] keeps the order of its callers: what is proposed first is first in the log. The answer comes when
 //! the entry is durable on a majority and applied. Until then the caller holds a [`Proposed`], and may propose more.
-//! Only the leader's group accepts proposals. [`Group::write`] passes a command on to the leader, and
-//! [`Group::barrier`] asks the leader how far the group is committed.
+//! Proposals are accepted only on the broker that leads the group. [`Group::write`] passes a command on to the leader,
+//! and [`Group::barrier`] asks the leader how far the group is committed.
 
 use std::io;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub struct GroupConfig {
     pub machine: Arc<dyn Machine>,
     /// The other brokers.
     pub peers: Arc<Peers>,
-    /// Which brokers have copies, if the group is new.
+    /// Which brokers have copies of the group's log at first. Used only if the group is new.
     pub begin: Begin,
 }
 
@@ -66,7 +66,7 @@ pub enum Begin {
     /// entry by itself, so the group can begin even if some of them are not running. The first broker of the
     /// list starts an election at once.
     With(Vec<Peer>),
-    /// Other brokers have copies, and will send the existing entries to this one.
+    /// Other brokers already have copies of the log, and will send the existing entries to this broker.
     Join,
 }
 
@@ -92,8 +92,8 @@ pub struct GroupStatus {
 pub struct Group {
     pub(super) id: GroupId,
     core: Arc<RwLock<Core>>,
-    /// Locked while openraft takes over from [`Alone`], which orders the entries while there is only one copy. The
-    /// value says whether the group was shut down.
+    /// A group with only one copy is run by [`Alone`] instead of openraft. This lock is held while openraft takes over
+    /// such a group. The `bool` says whether the group was shut down.
     opening: Arc<Mutex<bool>>,
     pub(super) state: StateMachine,
     pub(super) peers: Arc<Peers>,
@@ -104,8 +104,8 @@ pub struct Group {
 }
 
 impl Group {
-    /// Starts this broker's part in a Raft group. If no other broker has a copy, this broker leads when the function
-    /// returns, and has applied all entries of the log.
+    /// Starts this broker's replica of a Raft group. If it is the only replica, then on return this broker is the
+    /// leader and has applied all entries of the log.
     ///
     /// # Errors
     /// When the stored state is damaged, or this broker does not become the leader.
@@ -133,8 +133,9 @@ impl Group {
             }
             Begin::Join => false,
         };
-        // The group runs without openraft only if this broker knows no other brokers. If it knows any, the
-        // data folder may be an old copy, and another broker may be the leader by now.
+        // The Raft group runs without openraft (as `Alone`) only if this broker knows no other brokers. If it knows
+        // any, it must not lead by itself: its data folder may be an old copy, and another broker may be the leader by
+        // now.
         let alone = if peers.others().is_empty() {
             let alone = Alone::start(peers.me(), &log, &state, &mut store).await;
             alone.map_err(|e| failed("cannot be recovered", e))?
@@ -182,12 +183,13 @@ impl Group {
         }
     }
 
-    /// Allows other brokers to have copies: openraft takes over from [`Alone`], which serves a single copy. Until
-    /// openraft leads, no entry is proposed, and callers have to try again.
+    /// Allows other brokers to have copies of the log. [`Alone`] can manage only a single copy, so this function
+    /// replaces it with openraft. Until openraft has elected a leader, no entry is proposed, and callers have to try
+    /// again.
     pub(super) async fn open_to_others(&self) -> io::Result<Raft<Types, StateMachine>> {
         let group = self.clone();
-        // The takeover by openraft runs in a separate task, so that it completes even if the caller gives
-        // up. Otherwise the group could be left without any component that orders its entries.
+        // The switch to openraft (`hand_over`) runs in a separate task, so that it completes even if the caller is
+        // cancelled. A half-done switch could leave the group with neither `Alone` nor openraft running.
         tokio::spawn(async move { group.hand_over().await }).await.map_err(io::Error::other)?
     }
 
@@ -200,13 +202,14 @@ impl Group {
             Core::Raft(raft) => return Ok(raft),
             Core::Alone(alone) => alone,
         };
-        // The checkpoint is written while this broker still leads. If that fails because the disk is full, the group
-        // continues as before.
+        // Write the checkpoint before giving up the leader's role. If the write fails because the disk is full, nothing
+        // has changed yet, and this broker remains the leader.
         self.checkpoint().await?;
         self.roles.send_replace(Role::Nobody);
         let closed = alone.close().await;
-        // If the log has failed, this broker keeps its role. The log cannot be written until the broker is restarted,
-        // but it can be read.
+        // `closed` is an error if the log has failed. In that case, `follow_roles` restores the Raft role that this
+        // broker gave up above. The log then stays readable, although it cannot be written until the broker is
+        // restarted.
         closed.inspect_err(|_| self.follow_roles())?;
         let raft = start_raft(self.id, &self.peers, self.log_store(), &self.state, &self.terms);
         let raft = match raft.await {
@@ -222,7 +225,8 @@ impl Group {
         Ok(raft)
     }
 
-    /// Continues without openraft after openraft did not start.
+    /// Called after openraft has failed to start. Returns the group to the mode without Raft, in which this broker has
+    /// the only copy of the log.
     async fn stay_alone(&self) -> io::Result<()> {
         let mut store = self.log_store();
         let alone = Alone::start(self.peers.me(), &self.log, &self.state, &mut store).await?;
@@ -241,7 +245,8 @@ impl Group {
     /// the group's first leader (`has_first_turn`).
     async fn ask_to_lead(&self, has_first_turn: bool) -> io::Result<()> {
         let Some(raft) = self.raft() else { return Ok(()) };
-        // Once openraft has answered this call, `voters` returns the voters that the log names.
+        // `is_initialized` must be called before `voters`. Until openraft has answered that call, `voters` may not
+        // reflect the membership stored in the log.
         if !raft.is_initialized().await.map_err(io::Error::other)? {
             Ok(())
         } else if self.voters() == [self.peers.me()] {
@@ -260,9 +265,9 @@ impl Group {
         }
     }
 
-    /// Stops the timers of a leader that has the only copy. Such a leader has no follower that needs heartbeats, and
-    /// fifty ticks a second take most of the processor time of an idle broker. Starts the timers again in all other
-    /// cases.
+    /// Stops openraft's timers if this broker leads and has the only copy of the log, and starts them otherwise.
+    /// Without followers, no heartbeats are needed. The timers tick fifty times a second, which would take most of the
+    /// processor time of an idle broker.
     pub fn rest_if_alone(&self) {
         let Some(raft) = self.raft() else { return };
         let rests = self.state.is_only_copy() && matches!(self.role(), Role::Leads(_));
@@ -292,7 +297,7 @@ impl Group {
         }
     }
 
-    /// Whether this broker commits entries by itself, without openraft.
+    /// Whether this broker has the only copy of the log and commits entries without the Raft library (openraft).
     #[must_use]
     pub fn commits_alone(&self) -> bool {
         matches!(&*self.core.read(), Core::Alone(_))
@@ -356,9 +361,9 @@ impl Group {
         tokio::spawn(async move { state.try_checkpoint().await });
     }
 
-    /// Proposes an entry. It comes after all entries that the same caller has proposed before. It is appended only if
-    /// this broker still leads, and has led without a break since it took over in `term`. So the caller knows
-    /// everything that is in the log before the entry.
+    /// Proposes an entry. It comes after all entries that the same caller has proposed before. The entry is appended
+    /// only if this broker has been the leader without a break since its election in `term`. So no entry that is
+    /// unknown to the caller can precede the new one in the log.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -418,8 +423,8 @@ impl Group {
         self.state.allow_purge(id, end);
         let opening = self.opening.lock().await;
         let Some(raft) = self.raft() else {
-            // Build a snapshot before the purge, as openraft would. If openraft takes over this group
-            // later, it expects to find that snapshot.
+            // This broker is the group's only member, so openraft is not running. If openraft is started later, it
+            // expects a snapshot that covers the purged entries, so one is built here.
             self.state.clone().build_snapshot().await?;
             return self.log_store().purge(id).await;
         };
@@ -461,8 +466,8 @@ impl Group {
     /// # Errors
     /// When the checkpoint cannot be written. The log is complete all the same.
     pub async fn shutdown(self) -> io::Result<()> {
-        // If openraft is just taking over the group, wait until it has finished. The flag prevents a later
-        // takeover.
+        // The group may be switching from single-broker mode to openraft. Locking `opening` waits for that switch to
+        // finish. Setting it to `true` marks the group as shut down, which prevents a later switch.
         *self.opening.lock().await = true;
         match self.core() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot

@@ -1,7 +1,7 @@
 //! Handles the messages that other brokers send to this broker's copy of a Raft group.
 //!
-//! The envelope is already checked: the message is for this broker, this cluster and this group. A message is refused
-//! if it does not decode or if its term is impossibly high (`terms`).
+//! The caller has already checked that the message is for this broker, this cluster and this group. A message is
+//! refused if it does not decode or if its term is impossibly high (see the module `terms`).
 
 use aklight_common::RaftIndex;
 use aklight_log::Log;
@@ -84,12 +84,12 @@ impl Group {
 
     fn take_entries(&self, bodies: BoxStream<'static, Bytes>) -> Answers {
         let Some(raft) = self.raft() else { return stream::iter([Err(only_copy())]).boxed() };
-        // A message that does not decode ends the stream. The sender sees that and opens a new one.
+        // If a message in `bodies` cannot be decoded, the stream ends. The leader then opens a new stream.
         let group = self.clone();
         let requests = bodies.scan((), move |(), body| {
-            // Refuse the entries if the disk has no room for them, because a failed append would stop this
-            // copy until a restart. A refusal only ends the stream. The leader tries again later, so the
-            // copy catches up when there is room.
+            // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
+            // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
+            // when there is room.
             if let Err(full) = group.log.check_room(body.len() as u64) {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
@@ -108,8 +108,8 @@ impl Group {
             .boxed()
     }
 
-    /// Receives a snapshot: first its head, then its bytes in pieces. Each message gets an answer. The last answer
-    /// contains this copy's vote.
+    /// Receives a snapshot: first its header, then its bytes in pieces. Each message gets an answer. The last answer
+    /// contains this broker's Raft vote.
     fn take_snapshot(&self, bodies: BoxStream<'static, Bytes>) -> Answers {
         let group = self.clone();
         stream::unfold(Some((bodies, Incoming::Nothing)), move |state| {
@@ -151,7 +151,7 @@ impl Group {
     }
 }
 
-/// Returns entries of a log, encoded for another broker. Only entries before `committed` are included.
+/// Returns entries of a log, encoded for another broker. Only entries with an index below `committed` are included.
 ///
 /// # Errors
 /// When the log does not hold the entries.
@@ -210,8 +210,8 @@ impl Incoming {
     }
 }
 
-/// The error that another broker gets if this broker has the only copy of a Raft group. No other broker can have a vote
-/// or entries for such a group.
+/// Returns the error for a Raft message about a group whose only copy is on this broker. No other broker can have a
+/// valid vote or entries for such a group.
 fn only_copy() -> PeerError {
     PeerError::Refused("this broker has the only copy of this group".to_owned())
 }

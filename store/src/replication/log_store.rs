@@ -39,9 +39,9 @@ impl LogStore {
         Self { log, state, terms }
     }
 
-    /// Finishes the installation of a snapshot that a crash interrupted, by purging the log up to the snapshot.
-    /// openraft does this too, except when the log ends with uncommitted entries whose term is later than that
-    /// of the snapshot's last entry. Those entries would stay, and no entry could be appended after them.
+    /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft
+    /// usually does this itself. But it does not if the log ends with uncommitted entries from a later term than the
+    /// snapshot's last entry. Those entries would stay, and no entry could be appended after them.
     pub(super) async fn finish_install(&mut self) -> io::Result<()> {
         match self.state.is_ahead_of_log() {
             Some(place) => self.purge(place.log_id).await,
@@ -78,15 +78,15 @@ impl LogStore {
             Err(ReadError::Damaged { resume_index, .. }) if self.state.is_alone() => {
                 self.stand_ins(from, resume_index.0.min(to))
             }
-            // Other brokers have copies of the damaged entries, so this broker must not continue without these entries.
-            // Its log is repaired when the broker starts again.
+            // A broker in a cluster does not skip damaged entries, because the other brokers have copies of them. It
+            // returns the error, and repairs its log from those copies at its next start.
             Err(error) => Err(io::Error::other(error)),
         }
     }
 
-    /// Returns blank entries for a damaged part of the log, so that a broker without peers can continue after it. The
-    /// state machine learns from the next readable entry which offsets are lost. A broker with peers receives the real
-    /// entries instead.
+    /// Returns blank entries for a damaged part of the log, so that a broker without peers can skip that part. The
+    /// state machine learns from the next readable entry which offsets are lost. A broker in a cluster fetches the real
+    /// entries from its peers instead.
     fn stand_ins(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let term = self.term_before(from)?;
         Ok((from..to)
@@ -214,9 +214,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let (done, waiting) = oneshot::channel();
-        // The log needs to know the offset that follows the last purged entry. If the log never contained
-        // that entry, the offset comes from the installed snapshot. If there is no such snapshot, the log's
-        // end offset is used, because no records are known between the log's end and that entry.
+        // The log needs `end_offset`, the offset that follows the last purged entry (`upto`). If the log never
+        // contained `upto`, the offset comes from the installed snapshot (`known`). If there is no such snapshot, the
+        // log's own end offset is used, because no records are known between the log's end and `upto`.
         let bounds = self.log.bounds();
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);
         let known = self.state.end_of(upto);
@@ -234,7 +234,7 @@ pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
     codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))
 }
 
-/// Returns how many entries of a log are known to be committed, for a log whose group is not running.
+/// Returns how many entries of a log are known to be committed. It is meant for a log whose Raft group is not running.
 #[must_use]
 pub fn committed_hint(log: &Log) -> u64 {
     let stored = log.read_committed().and_then(|bytes| codec::decode_log_id(&bytes).ok().flatten());
@@ -242,7 +242,8 @@ pub fn committed_hint(log: &Log) -> u64 {
     stored.map_or(0, |id| (id.index + 1).min(end))
 }
 
-/// Returns a callback for the log's writer thread that wakes the waiting task.
+/// Returns a callback that sends an operation's result to the task that waits on `done`. The log's writer thread calls
+/// it.
 fn answer(done: oneshot::Sender<io::Result<()>>) -> aklight_log::Done {
     Box::new(move |result| {
         // Sending fails only if the waiting task was cancelled. Then no task needs the result.

@@ -13,13 +13,13 @@ use aklight_log::BatchKind;
 pub struct Committed<'a> {
     /// The position of the entry in the Raft log.
     pub index: RaftIndex,
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: Term,
     /// The type of the body.
     pub kind: BatchKind,
     /// The offset of the entry's first record. For an entry without records, the offset of the next record.
     pub base_offset: Offset,
-    /// The records, or the command.
+    /// The entry's content: records for a partition, or a command for the metadata.
     pub body: &'a Body,
 }
 
@@ -34,7 +34,7 @@ pub trait Machine: Send + Sync + 'static {
     /// Reports that the records between the last applied record and this offset are damaged and lost.
     fn lose(&self, upto: Offset);
 
-    /// Returns the state after the last applied entry.
+    /// Returns the encoded state, as of the last applied entry.
     ///
     /// # Errors
     /// When the state cannot be encoded.
@@ -48,7 +48,7 @@ pub trait Machine: Send + Sync + 'static {
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()>;
 
     /// Returns the state as it was before the record at offset `start` was applied, in the format that
-    /// [`Machine::restore`] reads. Returns `None` if the machine knows only its current state.
+    /// [`Machine::restore`] reads. Returns `None` if this state machine keeps no earlier states.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let _ = start;
         None

@@ -49,7 +49,7 @@ pub struct View {
     pub last: Option<RaftIndex>,
     /// The last entry that this broker knows to be committed.
     pub committed: Option<RaftIndex>,
-    /// The brokers that have copies.
+    /// The brokers that have copies of the Raft group's log.
     pub members: Members,
     /// The last entry that each copy is known to have. Only the leader knows this.
     pub copies: BTreeMap<BrokerId, Option<RaftIndex>>,
@@ -126,8 +126,8 @@ impl Group {
         Ok(())
     }
 
-    /// Makes these brokers the voters. Each of them must already have a copy. A broker that was a voter and is not in
-    /// the list loses its copy. Only the leader can do this.
+    /// Makes these brokers the voters. Each of them must already have a copy of the group's log. A broker that was a
+    /// voter and is not in the list loses its copy. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.

@@ -14,10 +14,10 @@
 //! If this broker has the only copy of a group, the group runs without openraft (`alone`), on the same files.
 //!
 //! Other brokers are reached through [`Peers`] over a [`PeerTransport`] that carries opaque bytes (`transport`,
-//! `wire`). `network` sends openraft's messages and `inbound` receives them. `asking` has the requests that any broker
-//! sends to the leader, `members` the brokers that have copies, and `role` the broker that leads. Values from another
-//! broker are checked in two places: `wire` refuses those that are invalid by themselves, and `terms` refuses terms
-//! that cannot have been reached yet.
+//! `wire`). `network` sends openraft's messages and `inbound` receives them. `asking` handles the requests that any
+//! broker sends to the leader. `members` manages which brokers have copies, and `role` tracks which broker leads.
+//! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
+//! `terms` refuses terms that cannot have been reached yet.
 
 mod alone;
 mod asking;

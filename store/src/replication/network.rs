@@ -1,16 +1,16 @@
 //! Sends the messages of the library openraft to other brokers, through [`Peers`]. Each call is one message, and
 //! the entries for a follower are sent over one stream.
 //!
-//! If a follower receives entries and does not answer within [`ANSWER_WAIT`], the stream counts as broken and
-//! openraft opens another. So a connection that fails silently costs no more time than a few elections.
+//! If a follower receives entries and does not answer within [`ANSWER_WAIT`], the stream counts as broken and openraft
+//! opens another. A connection that fails silently is therefore replaced within the time that a few elections take.
 //!
-//! An answer gives the position up to which a follower's log matches the leader's, but does not say which message
-//! it answers. openraft assigns answers to messages by this position. A message without entries has the same
-//! position as the message before it. So openraft can mistake the answer to the older message for the answer to the
-//! newer one. But the follower may have accepted another leader between the two messages. openraft would then
-//! believe that this broker still leads, and a read could miss committed entries. So an answer is dropped if a
-//! later message has the same position. Nothing is lost, because the answer to the later message reports the
-//! position again ([`watched`]).
+//! An answer gives the position up to which a follower's log matches the leader's, but does not say which message it
+//! answers. openraft assigns answers to messages by this position. A message without entries has the same position as
+//! the message before it. So openraft can mistake the answer to the older message for the answer to the newer one. But
+//! the follower may have accepted another leader between the two messages. openraft would then believe that this broker
+//! still leads, and a read could miss committed entries. To prevent this, an answer is dropped if a later message has
+//! the same position. Nothing is lost, because the answer to the later message reports the position again
+//! ([`watched`]).
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -39,8 +39,8 @@ use super::transport::{Answers, GroupId, Kind, PeerError};
 use super::types::{LogId, Snapshot, Types, Vote};
 use super::wire;
 
-/// How long a follower may take to acknowledge entries. This is much longer than the slowest sync of a
-/// healthy disk, but no longer than a few elections take.
+/// How long a follower may take to acknowledge entries. This is much longer than the slowest sync of a healthy disk,
+/// but it does not exceed the duration of a few elections.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a call waits for the answer to one message. openraft's own limit is one heartbeat interval. That
@@ -79,8 +79,8 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> Client {
-        // The group may still need the vote of a broker that was removed from the cluster. The metadata no
-        // longer has that broker's address, so the address is taken from the group's list of members.
+        // The group may still need the vote of a broker that was removed from the cluster. The metadata no longer has
+        // that broker's address, so the address is taken from the Raft group's own list of members (`node.addr`).
         let id = BrokerId(target);
         if !self.peers.knows(id) && !node.addr.is_empty() {
             self.peers.set_address(id, &node.addr);
@@ -156,8 +156,9 @@ impl RaftNetworkV2<Types> for Client {
             let owed = Owed::default();
             let asking = owed.clone();
             let mut bodies = input
-                // Entries of a running log can always be encoded. If an entry could not be encoded, the stream would
-                // end here, and the missing answer would be noticed.
+                // An error from `encode_append` is ignored, because entries from a working log can always be encoded.
+                // If an error did occur, the stream would end here, and the failure would show as an unanswered
+                // request.
                 .scan((), move |(), request| {
                     let last = request.entries.last().map(|entry| entry.log_id);
                     asking.lock().push_back(last.or(request.prev_log_id));
@@ -249,9 +250,9 @@ impl RaftNetworkV2<Types> for Client {
 /// that the follower's log will end with after that message.
 type Owed = Arc<Mutex<VecDeque<Option<LogId>>>>;
 
-/// Converts answers to the form that openraft expects. If an answer is due and the follower is silent for
-/// [`ANSWER_WAIT`], the stream ends with an error. An answer that could be mistaken for the answer to a later message
-/// is dropped, because the later answer will report the same position.
+/// Converts a follower's answers to the form that openraft expects. If an answer is due and the follower is silent for
+/// [`ANSWER_WAIT`], the stream ends with an error. Each answer names the follower's last entry. If two consecutive
+/// answers will name the same entry, the first is dropped, because it could be mistaken for the second.
 fn watched(
     answers: Answers,
     owed: Owed,
@@ -296,9 +297,9 @@ mod tests {
     use super::super::types::log_id;
     use super::*;
 
-    /// A test stream of a follower's answers, and the results that openraft gets for them. The test sends the
-    /// answers one by one. The constructor `of` takes the index of the last entry of each message. All entries
-    /// are in the same term.
+    /// Simulates a follower. A test sends the follower's answers into `answer` one by one, and reads from `told` what
+    /// openraft would receive. The constructor `of` takes one number for each message that the leader has sent: the
+    /// index of the message's last entry. All entries are in the same term.
     struct Told {
         answer: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
         told: BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>>,

@@ -18,7 +18,7 @@ pub enum Role {
     Leads(Term),
     /// This broker follows another one.
     Follows(BrokerId),
-    /// No leader is known, or this broker is about to lead.
+    /// No leader is known, or this broker was elected but is not ready to lead yet.
     Nobody,
 }
 
@@ -39,17 +39,17 @@ type Metrics = openraft::RaftMetrics<Types>;
 
 /// Keeps `roles` up to date until the group stops.
 ///
-/// The task waits only for changes of openraft's server metrics, which change only when the leader changes.
-/// The full metrics change three times for each record. Not waiting for them saves a tenth of the CPU time
-/// when records are stored one at a time.
+/// openraft publishes two sets of metrics. The full metrics change three times for each record, but the server metrics
+/// change only when the leader changes. So the task watches only the server metrics whenever it can (see `is_settled`).
+/// This saves a tenth of the CPU time when records are stored one at a time.
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
     let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
     roles.send_replace(role_of(&metrics.borrow_watched(), me));
     tokio::spawn(async move {
         loop {
             let (now, is_settled) = {
-                // Keep `metrics` borrowed while `server` is read. Otherwise a change that is published between the two
-                // reads would count as already seen.
+                // Keep `metrics` borrowed while `server` is read, so that openraft cannot update `metrics` between the
+                // two reads. Such a change would count as already seen, and `changed()` below would not report it.
                 let (metrics, server) = (metrics.borrow_watched(), server.borrow_watched());
                 (role_of(&metrics, me), is_settled(&metrics, &server))
             };
@@ -63,13 +63,15 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     });
 }
 
-/// Whether this broker's role cannot change without a change of `server`. openraft publishes `server` before
-/// `metrics`, so `server` may be the newer of the two.
+/// Whether it is enough to watch openraft's server metrics (`server`) for the next change of this broker's role. If
+/// not, the caller must watch the full `metrics`, which change far more often. The two can disagree, because openraft
+/// publishes a change in `server` before it does so in `metrics`.
 fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
     metrics.running_state.is_ok()
         && (metrics.state, metrics.current_leader) == (server.state, server.current_leader)
         && metrics.vote == server.vote
-        // openraft publishes a new vote only when the vote is on disk. It publishes the new term earlier.
+        // openraft publishes a new term at once, but the new vote only when it is on disk. So the vote's term may lag
+        // behind.
         && metrics.current_term == metrics.vote.leader_id.term
         && (metrics.state != ServerState::Leader || has_applied_its_first(metrics))
 }
@@ -140,7 +142,7 @@ mod tests {
         let follows = told(ServerState::Follower, Some(2), (4, 4), 3);
         for (metrics, role, settled) in [
             (&candidate, Role::Nobody, true),
-            // This leader has not applied its first entry yet.
+            // A new leader has the role `Nobody` until it has applied the first entry of its term.
             (&elected, Role::Nobody, false),
             (&leads, Role::Leads(Term(3)), true),
             (&unsaved, Role::Leads(Term(3)), false),
@@ -149,7 +151,8 @@ mod tests {
             assert_eq!(role_of(metrics, ME), role);
             assert_eq!(is_settled(metrics, &server_of(metrics)), settled, "{role:?}");
         }
-        // The server metrics are newer than the full metrics.
+        // openraft publishes its state twice: first as server metrics, then as full metrics. Here the server metrics
+        // (`ahead`) already show a later state than the full ones (`metrics`).
         for (metrics, ahead) in [(&candidate, &elected), (&leads, &follows), (&unsaved, &leads)] {
             assert!(!is_settled(metrics, &server_of(ahead)));
         }

@@ -62,7 +62,7 @@ struct Progress {
     snapshot: Option<AppliedUpTo>,
     purge_allowed: Option<AppliedUpTo>,
     bytes_since_checkpoint: usize,
-    /// Whether the machine failed to apply an entry. Its state may then contain a part of that entry.
+    /// Whether the state machine failed to apply an entry. The entry may then be partly applied.
     is_torn: bool,
 }
 
@@ -76,7 +76,7 @@ impl Progress {
         self.memberships.iter().rev().find(held).cloned().unwrap_or_default()
     }
 
-    /// Removes the memberships that no later snapshot needs.
+    /// Removes the Raft memberships that are older than the one in force at `log_id`. No later snapshot needs them.
     fn forget_memberships_before(&mut self, log_id: &LogId) {
         let held = self.membership_at(log_id);
         self.memberships.retain(|stored| stored.log_id() >= held.log_id());
@@ -87,8 +87,8 @@ impl Progress {
 struct CheckpointHead {
     applied: Option<(u64, u64)>,
     membership: Vec<u8>,
-    /// The memberships (sets of brokers that have copies) before `membership`, oldest first. Version 1 did not store
-    /// them.
+    /// The memberships (sets of brokers that have copies) that came before the current one, oldest first. Checkpoints
+    /// of version 1 do not have this field.
     #[serde(default)]
     earlier: Vec<Vec<u8>>,
     next_offset: u64,
@@ -100,9 +100,9 @@ pub(super) struct StateMachine {
     machine: Arc<dyn Machine>,
     log: Log,
     progress: Arc<Mutex<Progress>>,
-    /// The number of brokers that have a copy according to the newest membership, or 0 if no membership is known. It is
-    /// not a part of `progress`, because openraft reads it before each append and `progress` is locked while a
-    /// checkpoint is encoded.
+    /// The number of brokers that have a copy of the log according to the newest membership, or 0 if no membership is
+    /// known. The number is kept outside the field `progress`, so that reading it does not wait while that field is
+    /// locked to encode a checkpoint.
     copies: Arc<AtomicUsize>,
     applied: Arc<watch::Sender<Option<LogId>>>,
     checkpointing: Arc<AtomicBool>,
@@ -132,7 +132,8 @@ impl StateMachine {
             }
             None => this.machine.restore(Offset(0), &[])?,
         }
-        // The purged entries were covered by a snapshot, and openraft expects that this snapshot still exists.
+        // openraft expects that a snapshot covers all purged entries, even after a restart. `newest` is the last entry
+        // of the snapshot that is reported to openraft.
         let newest = match this.is_ahead_of_log() {
             Some(applied) => Some(applied),
             None => purged.map(|(term, index)| AppliedUpTo {
@@ -167,7 +168,7 @@ impl StateMachine {
         self.log.save_checkpoint(index, bytes)
     }
 
-    /// Allows the next snapshot to cover the entries up to `upto`, so that they can be purged afterwards.
+    /// Allows the next snapshot to cover the entries up to `upto`, so that they can be purged from the log afterwards.
     pub(super) fn allow_purge(&self, upto: LogId, end: Offset) {
         self.progress.lock().purge_allowed = Some(AppliedUpTo { log_id: upto, end });
     }
@@ -181,13 +182,13 @@ impl StateMachine {
         self.applied.subscribe()
     }
 
-    /// Whether no other broker is known to have a copy of this group.
+    /// Whether this broker has the only known copy of the Raft group's log.
     pub(super) fn is_alone(&self) -> bool {
         self.copies.load(Ordering::Acquire) <= 1
     }
 
-    /// Whether this copy is known to be the only one. This is false on a broker that has just joined, because it knows
-    /// of no copies yet.
+    /// Whether this broker is known to have the only copy of the group's log. This is false on a broker that has just
+    /// joined, because it knows of no copies yet.
     pub(super) fn is_only_copy(&self) -> bool {
         self.copies.load(Ordering::Acquire) == 1
     }
@@ -197,8 +198,8 @@ impl StateMachine {
         self.copies.store(copies, Ordering::Release);
     }
 
-    /// Returns the offset that follows the entry `upto`, if `upto` is the last applied entry. This is the case directly
-    /// after a snapshot that ends with `upto` was installed.
+    /// Returns the offset after the last record of the entry `upto`, but only if `upto` is the last applied entry. That
+    /// is the case directly after the installation of a snapshot that ends with `upto`.
     pub(super) fn end_of(&self, upto: LogId) -> Option<Offset> {
         let progress = self.progress.lock();
         (progress.applied == Some(upto)).then_some(progress.next_offset)
@@ -226,8 +227,8 @@ impl StateMachine {
         join(&head, &self.machine.checkpoint()?)
     }
 
-    /// Returns the snapshot that covers everything up to `place`. If the machine knows only its current state, the
-    /// snapshot covers everything that is applied.
+    /// Returns the snapshot that covers everything up to `place`. If the state machine cannot return an earlier state,
+    /// the snapshot covers all applied entries instead.
     fn snapshot_at(&self, progress: &Progress, place: AppliedUpTo) -> io::Result<Snapshot> {
         let (meta, bytes) = match (self.machine.snapshot(place.end), progress.applied) {
             (Some(state), _) => {
@@ -317,8 +318,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns the offset at which an entry begins. This is the end of the previous entry, or a later offset if records
-    /// in between are damaged and lost.
+    /// Returns the offset of an entry's first record. This is normally `expected`, the end offset of the previous
+    /// entry. It is higher if damage has destroyed records between the two entries.
     fn base_offset(&self, entry: &Entry, expected: Offset) -> io::Result<Offset> {
         let known = match &entry.payload {
             EntryPayload::Normal(proposal) => proposal.base_offset,
@@ -353,7 +354,7 @@ impl StateMachine {
         });
     }
 
-    /// Tries to write a checkpoint. A failure does no harm, because the log still holds the same data.
+    /// Tries to write a checkpoint. A failure does no harm, because the state can still be rebuilt from the log.
     pub(super) async fn try_checkpoint(&self) {
         let this = self.clone();
         let written = off_the_runtime(move || this.write_checkpoint()).await;
@@ -423,13 +424,13 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
         let mut progress = self.progress.lock();
         let now = progress.applied.map(|log_id| AppliedUpTo { log_id, end: progress.next_offset });
         let Some(place) = progress.purge_allowed.take().or(now) else {
-            // No entry is applied yet, so this snapshot allows no purge.
+            // No entry is applied yet. The snapshot covers no entries, so openraft cannot purge any because of it.
             let snapshot = self.encode(&progress)?.into();
             return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
         };
         let snapshot = self.snapshot_at(&progress, place)?;
-        // A snapshot that covers more entries may have been installed in the meantime. Keep that snapshot,
-        // because the log is purged up to its last entry.
+        // A snapshot that covers more entries may have been installed in the meantime. Keep that newer snapshot,
+        // because the entries that it covers are purged from the log.
         let newest = progress.snapshot.map(|place| place.log_id);
         if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
             progress.forget_memberships_before(&log_id);

@@ -5,11 +5,11 @@
 //! that was away misses some elections. Therefore the term of a message may be at most [`LEAP_MAX`] ahead of this
 //! copy's term.
 //!
-//! Older releases accepted every term. A copy that accepted too high a term has a stored vote far ahead of its own log.
-//! When the broker starts, the copy lowers the term of that vote ([`Terms::read`]) to the term of its log plus
-//! [`RESERVE`]. The term of the log alone would be too low, because the copy may have voted in later elections that
-//! wrote no entry to its log. [`RESERVE`] is larger than the possible number of such elections. The next election
-//! brings the other copies to the new term.
+//! Older releases accepted every term. If a copy has accepted too high a term, the term of its stored vote is far
+//! higher than the term of its last log entry. When the broker starts, the copy lowers the vote's term
+//! ([`Terms::read`]) to the last entry's term plus [`RESERVE`]. The last entry's term alone would be too low, because
+//! the copy may have voted in later elections that wrote no entry to its log. [`RESERVE`] is larger than the possible
+//! number of such elections. The next election brings the other copies to the new term.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,12 +18,13 @@ use openraft::vote::RaftVote as _;
 
 use super::types::Vote;
 
-/// The maximum number of Raft terms that a message may be ahead of this broker's copy of a log. At one election a
-/// second, it would take half a year to get that far ahead.
+/// The maximum amount by which the Raft term in a message may exceed this broker's own term in that Raft group. At one
+/// election a second, it would take half a year to get that far ahead.
 const LEAP_MAX: u64 = 1 << 24;
 
-/// A stored vote with an impossibly high Raft term is lowered to the term of the log plus this margin. At
-/// one election a second, it would take twelve days to use up the margin.
+/// If a stored vote has an impossibly high Raft term, that term is lowered to the term of the log's last entry plus
+/// this margin. The margin allows for later elections that raised the term but wrote no entry. It is enough for twelve
+/// days with one election a second.
 const RESERVE: u64 = 1 << 20;
 
 /// The error for a message with a Raft term that is impossibly high.
@@ -44,7 +45,8 @@ impl Terms {
     /// Checks a vote that another broker sent.
     ///
     /// # Errors
-    /// When its term is too far ahead. A copy that has not seen an election yet accepts any term.
+    /// When the vote's term is too far ahead of the current term. A replica that has not seen an election yet accepts
+    /// any term.
     pub(super) fn check(&self, vote: &Vote) -> Result<(), BadTerm> {
         let (named, current) = (vote.leader_id.term, self.0.load(Ordering::Acquire));
         if current > 0 && named.saturating_sub(current) > LEAP_MAX {
@@ -63,7 +65,7 @@ impl Terms {
     pub(super) fn read(&self, stored: Vote, logged: u64) -> Vote {
         let mut vote = stored;
         if stored.leader_id.term.saturating_sub(logged) > LEAP_MAX {
-            // No broker has the number 0, so this vote is for no broker.
+            // No broker has the id 0, so this is a vote for nobody.
             let leader = LeaderId { term: logged + RESERVE, voted_for: 0 };
             vote = Vote::from_leader_id(leader, false);
             tracing::warn!(
@@ -106,7 +108,8 @@ mod tests {
         let set_back = Terms::default().read(vote(u64::MAX), 12);
         assert_eq!(set_back.leader_id.term, 12 + RESERVE);
         assert!(!set_back.committed);
-        // A broker that never saw the impossibly high term must accept the vote with the lowered term.
+        // `terms` stands for another broker, which never saw the term `u64::MAX`. It must accept `set_back`, the vote
+        // with the lowered term.
         assert_eq!(terms.check(&set_back), Ok(()));
     }
 }

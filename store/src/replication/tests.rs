@@ -77,7 +77,7 @@ async fn openrafts_storage_suite_passes_on_the_segmented_log() {
     Suite::test_all(OnDisk).await.expect("the suite passes");
 }
 
-/// The number of connection attempts at which the test concludes that the leader retries without a pause.
+/// If the leader makes this many connection attempts, the test concludes that it retries without a pause.
 const TOO_OFTEN: u64 = 500;
 
 /// A transport on which every attempt fails at once, as with a closed port. It counts the attempts

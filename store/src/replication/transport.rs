@@ -1,8 +1,9 @@
 //! Messages between brokers: envelopes that a [`PeerTransport`] carries and a [`PeerHandler`] opens.
 //!
 //! A message between brokers is an [`Envelope`]: its sender and receiver, its cluster and group, its kind, and bytes.
-//! The transport (gRPC, or a simulated network) reads only the address. The receiver first checks every field of the
-//! envelope, because a message that reaches the wrong broker, or a broker of another cluster, must have no effect.
+//! The transport (gRPC, or a simulated network) only needs to know where to deliver it. The receiver first checks every
+//! field of the envelope, because a message that reaches the wrong broker, or a broker of another cluster, must have no
+//! effect.
 //!
 //! ```text
 //! Group, Partition, … ──Envelope──▶ PeerTransport ~~~ network ~~~▶ PeerHandler ──▶ Group, …
@@ -41,9 +42,9 @@ pub enum Kind {
     Snapshot = 4,
     /// Raft: asks the receiver to become the leader.
     TransferLeader = 5,
-    /// Records for the leader of a partition, in order.
+    /// Records that a broker forwards, in order, to the leader of their partition.
     Produce = 6,
-    /// A command for the leader of the metadata.
+    /// A command for the leader of the Raft group that stores the cluster's metadata.
     Command = 7,
     /// Asks a group's leader up to which entry the group's log is committed.
     Barrier = 8,
@@ -70,14 +71,14 @@ pub enum Lane {
     Control,
     /// Entries for followers.
     Append,
-    /// Snapshots, and entries that repair a copy.
+    /// Snapshots, and entries that are sent to repair a damaged copy of a log.
     Bulk,
-    /// Records and commands for leaders.
+    /// Records and commands that a broker forwards to the leader of a Raft group.
     Forward,
 }
 
 impl Lane {
-    /// All lanes.
+    /// All lanes. A lane is a separate connection for one class of messages.
     pub const ALL: [Self; 4] = [Self::Control, Self::Append, Self::Bulk, Self::Forward];
 }
 
@@ -100,13 +101,13 @@ impl Kind {
         Self::Heartbeat,
     ];
 
-    /// Returns the kind with this number, or `None` if this release does not know it.
+    /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
     #[must_use]
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u32 == number)
     }
 
-    /// Returns the connection that carries messages of this kind.
+    /// Returns which of the connections to another broker (the lanes) carries messages of this kind.
     #[must_use]
     pub const fn lane(self) -> Lane {
         match self {
@@ -128,7 +129,8 @@ pub enum GroupId {
 }
 
 impl GroupId {
-    /// Returns the group's number in messages: 0 for the metadata, 1 for partition 0, and so on.
+    /// Returns the number that identifies the group in messages between brokers: 0 for the metadata, 1 for partition 0,
+    /// and so on.
     #[must_use]
     pub const fn number(self) -> u32 {
         match self {
@@ -137,7 +139,7 @@ impl GroupId {
         }
     }
 
-    /// Returns the group with this number.
+    /// Returns the group with this numeric id: 0 is the metadata, 1 is partition 0, and so on.
     #[must_use]
     pub const fn from_number(number: u32) -> Self {
         match number.checked_sub(1) {
@@ -176,7 +178,7 @@ pub struct Envelope {
     pub from: u64,
     /// The broker that the message is for.
     pub to: u64,
-    /// The group's number: see [`GroupId::number`].
+    /// The id of the Raft group: see [`GroupId::number`].
     pub group: u32,
     /// The kind's number: see [`Kind`].
     pub kind: u32,

@@ -10,9 +10,9 @@ use bytes::Bytes;
 /// The content of a new entry that is proposed to a Raft group. It becomes one entry of the group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// The type of the body.
+    /// What `body` holds, such as records or a command.
     pub kind: BatchKind,
-    /// The records, or a command of the metadata.
+    /// The records, or a command that changes the cluster's metadata.
     pub body: Body,
     /// The offset of the first record, if it is already known. Otherwise the offset is looked up in the log when the
     /// entry is applied.
@@ -42,7 +42,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The answer to a proposer once the entry is committed and applied.
+/// The answer to the caller that proposed an entry, once the entry is committed and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Applied {
     /// The offset of the entry's first record. For an entry without records, the offset of the next record.
@@ -82,10 +82,10 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId { leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term), index }
 }
 
-/// The reason why a proposal was not answered.
+/// The reason why a proposed entry was not confirmed as committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The group has no leader, or another broker leads it. The entry was not appended and will not be.
+    /// The group has no leader, or another broker leads it. The entry was not appended and never will be.
     #[error("no broker leads this group at the moment")]
     NoLeader,
     /// The leader's disk is nearly full. The entry was not appended.

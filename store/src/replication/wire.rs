@@ -3,8 +3,8 @@
 //!
 //! A log id is `u8` 1, `u64` term, `u64` index; a missing log id is only `u8` 0. A vote is `u64` term, `u64` broker,
 //! `u8` committed. An entry is `u64` index, `u64` term, `u8` kind (the same number as in the log), `u32` records, `u64`
-//! first time, `u64` last time, `u32` length, and the body. The head of a snapshot has the checksum of the snapshot's
-//! bytes. `crate::message` says what holds for all messages.
+//! first time, `u64` last time, `u32` length, and the body. The message that announces a snapshot has the checksum of
+//! the snapshot's bytes. `crate::message` describes the rules that all messages follow.
 
 use std::io;
 
@@ -51,7 +51,7 @@ pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<Type
     let prev_log_id = get_log_id(&mut body)?;
     let leader_commit = get_log_id(&mut body)?;
     let entries = (0..get_u32(&mut body)?)
-        // Entries are sent without their offsets, because each copy counts the offsets itself.
+        // Entries are sent without their offsets, because each broker computes the offsets from its own log.
         .map(|_| codec::sent_entry_of(get_batch(&mut body, Offset(0))?))
         .collect::<io::Result<Vec<Entry>>>()?;
     let ids = prev_log_id.iter().chain(entries.iter().map(|entry| &entry.log_id));
@@ -147,7 +147,7 @@ pub(super) fn decode_vote_answer(mut body: Bytes) -> io::Result<VoteResponse<Typ
     Ok(VoteResponse { vote, vote_granted, last_log_id })
 }
 
-/// Encodes a single vote, which is the answer to a snapshot.
+/// Encodes a Raft vote as a whole message. A broker replies with this message when it has received a snapshot.
 pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = BytesMut::with_capacity(17);
     put_vote(&mut out, vote);
@@ -187,14 +187,14 @@ pub(super) struct SnapshotHead {
 }
 
 impl SnapshotHead {
-    /// Whether these bytes have the length and the checksum that the head gives.
+    /// Whether `snapshot` has the length and the checksum that this message announces.
     pub(super) fn announces(&self, snapshot: &[u8]) -> bool {
         self.bytes == snapshot.len() && self.crc.is_none_or(|crc| crc == crc32c::crc32c(snapshot))
     }
 }
 
-/// Encodes the head of a snapshot: the leader's vote, the last entry covered, the membership, the length and the
-/// checksum.
+/// Encodes the message that precedes a snapshot's bytes. It holds the leader's vote, the last entry that the snapshot
+/// covers, the membership, and the snapshot's length and checksum.
 pub(super) fn encode_snapshot_head(
     vote: &Vote,
     meta: &SnapshotMeta,
@@ -210,7 +210,7 @@ pub(super) fn encode_snapshot_head(
     Ok(out.freeze())
 }
 
-/// Reads what [`encode_snapshot_head`] wrote. The oldest releases sent no checksum.
+/// Reads what [`encode_snapshot_head`] wrote. The checksum is optional, because the oldest releases send none.
 pub(super) fn decode_snapshot_head(mut body: Bytes) -> io::Result<SnapshotHead> {
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
@@ -328,7 +328,7 @@ fn get_kind(body: &mut Bytes) -> io::Result<BatchKind> {
     BatchKind::from_byte(get_u8(body)?).ok_or_else(|| damaged("an entry is of an unknown kind"))
 }
 
-/// Reads a term or an index of a log.
+/// Reads a Raft term or a log index.
 fn get_number(body: &mut Bytes) -> io::Result<u64> {
     let number = get_u64(body)?;
     if number > NUMBER_MAX {

@@ -21,19 +21,19 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(10);
 pub struct Expiry(pub Option<Duration>);
 
 impl Expiry {
-    /// Returns the time after which a consumer is overdue.
+    /// Returns how long a persistent consumer may be without a connection before it counts as overdue.
     pub fn after(self) -> Duration {
         self.0.unwrap_or(Duration::MAX)
     }
 
-    /// Returns how long a consumer must stay overdue before it expires.
+    /// Returns the grace period: the extra time between a disconnected consumer's expiry and its deletion.
     pub fn grace(self) -> Duration {
         (self.after() / 2).min(GRACE_MAX)
     }
 
-    /// Returns the interval at which the metadata records that an idle consumer is still connected. The recorded time
-    /// can be outdated by this interval plus the interval between two checks. That sum is less than the grace period,
-    /// so no consumer expires too early.
+    /// Returns how often a broker writes to the metadata that an idle consumer is still connected. The stored time can
+    /// be out of date by this interval plus the interval between two expiry checks. That sum is less than the extra
+    /// time that an overdue consumer is kept (`grace`), so no consumer expires too early.
     pub fn heard_every(self) -> Duration {
         self.grace() / 2
     }
@@ -44,15 +44,16 @@ impl Expiry {
     }
 }
 
-/// The consumers that have been disconnected for longer than the expiry time, each with the elapsed part of
-/// its grace period. The key includes the time of the consumer's last connection, so a new connection cancels
-/// the grace period.
+/// How long each consumer has been overdue, which means disconnected for longer than the expiry time. A consumer
+/// expires once it has been overdue for the grace period. The key is the consumer's id and the time of its last
+/// connection, so a new connection restarts the grace period.
 #[derive(Debug, Default)]
 pub struct Overdue(BTreeMap<(String, u64), Duration>);
 
 impl Overdue {
-    /// Takes the consumers that are overdue now, each with the time of its last connection. `passed` is the time since
-    /// the previous check. Returns the consumers whose grace period is over.
+    /// Returns the consumers whose grace period is over. `overdue` lists the consumers that have been disconnected for
+    /// longer than the expiry time, each with the time of its last connection. `passed` is the time since the previous
+    /// check.
     pub fn expired(
         &mut self,
         overdue: Vec<(String, u64)>,

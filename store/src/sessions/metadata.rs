@@ -16,8 +16,9 @@ use tokio::sync::watch;
 
 use crate::replication::{Committed, GroupId, Machine, too_new};
 
-/// The highest format level that this release reads. A cluster writes a level above 0 only after the command
-/// [`MetaCommand::Raise`] has allowed it. This command is sent only if every member can read that level.
+/// The highest version (level) of the data format that this release reads. A cluster writes data of a level above 0
+/// only after the command [`MetaCommand::Raise`] has allowed that level. The command is sent only if every member can
+/// read the new level.
 ///
 /// | level | what is new |
 /// |---|---|
@@ -25,10 +26,11 @@ use crate::replication::{Committed, GroupId, Machine, too_new};
 /// | 1 | [`MetaCommand::Forget`]; records with [extras](aklight_common::record::Extras) |
 pub const FORMAT_LEVEL: u32 = 1;
 
-/// The first level at which persistent consumers can be removed.
+/// The first format level at which persistent consumers can be removed.
 pub const LEVEL_FORGET: u32 = 1;
 
-/// The first format level at which records can have headers, a null key or a null payload.
+/// The first format level (version of the cluster's data format) at which records can have headers, a null key or a
+/// null payload.
 pub const LEVEL_HEADERS: u32 = 1;
 
 /// A change of the metadata.
@@ -46,28 +48,28 @@ pub enum MetaCommand {
     /// Tells the cluster to expect a new broker. That broker becomes a member when it first starts with an
     /// empty disk.
     Expect {
-        /// The broker's number. It must never have been used before.
+        /// The broker's id. It must never have been used before.
         broker: u64,
         /// The address at which other brokers reach the new broker.
         peer: String,
     },
     /// A broker joins the cluster, or reports its current addresses.
     Announce {
-        /// The broker's number.
+        /// The broker's id.
         broker: u64,
-        /// The broker's disk and its addresses.
+        /// The broker's addresses, and the id of its data folder.
         info: BrokerInfo,
     },
-    /// Removes a broker from the cluster. Its number is never used again.
+    /// Removes a broker from the cluster. The broker's id is never used again.
     Retire {
         /// The broker's number.
         broker: u64,
     },
-    /// Makes a broker the preferred leader of a Raft group. This broker leads the group whenever it can.
+    /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
     Prefer {
-        /// The group's number.
+        /// The id of the Raft group.
         group: u32,
-        /// The broker's number.
+        /// The id of the preferred leader.
         broker: u64,
     },
     /// Registers a persistent consumer, or records that a registered consumer is still in use.
@@ -81,9 +83,9 @@ pub enum MetaCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         instead_of: Option<String>,
     },
-    /// Allows formats up to this level to be written from now on.
+    /// Raises the cluster's format level (the version of its data formats). Brokers may then write the newer formats.
     Raise {
-        /// The level.
+        /// The new format level: the version of the cluster's data format.
         level: u32,
     },
     /// Removes a persistent consumer and its positions.
@@ -130,15 +132,15 @@ pub struct BrokerInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
-    /// The cluster does not exist yet, or this broker does not know it yet.
+    /// The cluster does not exist yet, or this broker has not learned of the cluster yet.
     Undecided,
-    /// The broker is neither a member nor expected.
+    /// The broker is not a member, and the cluster does not expect it to join.
     Unknown,
-    /// The broker is expected and may join.
+    /// The cluster was told to expect this new broker, so the broker may join.
     Expected,
     /// The broker is a member.
     Member,
-    /// A broker with this number is a member, but with another disk.
+    /// A broker with this id is a member, but that member has a different data folder.
     OtherDisk,
     /// The broker was a member and was removed.
     Retired,
@@ -146,7 +148,7 @@ pub enum Standing {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Metadata {
-    /// The highest format level that the cluster's logs may contain.
+    /// The highest format level (version of the data formats) that the cluster's logs may contain.
     #[serde(default)]
     level: u32,
     #[serde(default)]
@@ -159,9 +161,9 @@ struct Metadata {
     preferred: BTreeMap<u32, u64>,
     #[serde(default)]
     consumers: BTreeMap<String, Vec<u64>>,
-    /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. Brokers
-    /// may have different values. That is harmless, because the command that removes a consumer contains the consumer's
-    /// id, so all brokers remove the same consumer.
+    /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. The
+    /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
+    /// expired. One broker decides, and writes a command that names the consumer to remove.
     #[serde(default)]
     heard_us: BTreeMap<String, u64>,
 }
@@ -185,12 +187,12 @@ impl MetadataMachine {
         self.state.read().partitions
     }
 
-    /// Returns the highest format level that may be written.
+    /// Returns the highest format level (version of the data formats) that may be written.
     pub fn level(&self) -> u32 {
         self.state.read().level
     }
 
-    /// Returns the brokers of the cluster, including the expected ones.
+    /// Returns the brokers of the cluster, including those that were added but have not joined yet.
     pub fn brokers(&self) -> BTreeMap<BrokerId, BrokerInfo> {
         let state = self.state.read();
         state.brokers.iter().map(|(id, info)| (BrokerId(*id), info.clone())).collect()
@@ -296,7 +298,8 @@ impl Metadata {
                 self.heard_us.insert(consumer.clone(), time_us);
                 self.consumers.entry(consumer).or_insert(positions);
                 if self.heard_us.len() < self.consumers.len() {
-                    // The state comes from an older release, which did not store when each consumer was last active.
+                    // Some consumers have no time of last activity, because an older release did not store it. They get
+                    // the current time.
                     for known in self.consumers.keys() {
                         self.heard_us.entry(known.clone()).or_insert(time_us);
                     }
@@ -322,7 +325,8 @@ impl Metadata {
     }
 
     fn announce(&mut self, broker: u64, info: BrokerInfo) {
-        // A cluster of the first version has no list of brokers. Its only broker adds itself.
+        // AKLight's first release supported only one broker and stored no list of brokers. So if the list is empty
+        // (`is_first`), the broker that announces itself is added to it.
         let is_first = self.brokers.is_empty() && self.retired.is_empty();
         match self.brokers.get_mut(&broker) {
             Some(known)
@@ -333,8 +337,8 @@ impl Metadata {
             None if is_first => {
                 self.brokers.insert(broker, info);
             }
-            // The broker is not accepted: a member with another disk has this number, or no broker with this number was
-            // expected to join.
+            // The broker is not accepted. Either its id belongs to a member with another data folder, or no broker with
+            // this id was expected to join.
             _ => {}
         }
     }
@@ -366,8 +370,9 @@ impl Machine for MetadataMachine {
         let state = self.state.read();
         let mut checkpoint = Vec::new();
         if state.level > 0 {
-            // The line with the format level deliberately makes the checkpoint invalid JSON. Old releases
-            // that know no format levels then refuse it, instead of dropping the fields that they do not know.
+            // The first line gives the format level (the version of the data format), and deliberately makes the
+            // checkpoint invalid JSON. Releases that predate format levels then refuse the checkpoint, instead of
+            // dropping unknown fields.
             checkpoint.extend_from_slice(format!("{LEVEL}{}\n", state.level).as_bytes());
         }
         serde_json::to_writer(&mut checkpoint, &*state)?;
@@ -383,8 +388,8 @@ impl Machine for MetadataMachine {
     }
 }
 
-/// The text at the beginning of every checkpoint from level 1 on. The level follows on the same line, and the state on
-/// the next line.
+/// The text that begins every checkpoint of format level (format version) 1 or higher. The level follows on the same
+/// line, and the metadata on the next line.
 const LEVEL: &str = "level ";
 
 fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
@@ -398,8 +403,8 @@ fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
     Ok(serde_json::from_slice(state)?)
 }
 
-/// Refuses a format level that this release does not know. Otherwise this release would misread the data, or
-/// lose the parts that it cannot read.
+/// Refuses a format level (a version of the data format) that this release does not know. Otherwise this release would
+/// misread the data, or lose the parts that it cannot read.
 fn check_level(level: u32) -> io::Result<()> {
     if level <= FORMAT_LEVEL {
         return Ok(());
@@ -469,7 +474,7 @@ mod tests {
 
     #[test]
     fn the_time_of_the_last_activity_is_known_for_each_consumer() {
-        // An older release wrote this state.
+        // This state has the format of an older release, which did not store when each consumer was last active.
         let state = serde_json::from_str(r#"{"consumers":{"old":[1],"older":[1]}}"#);
         let mut state: Metadata = state.expect("a state");
         assert!(state.heard_us.is_empty());

@@ -30,7 +30,7 @@ pub use metadata::{
 };
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
-/// limit, a client that invents ids could fill the memory and the disk.
+/// limit, a client that keeps registering new consumer ids could fill the memory and the disk.
 pub const CONSUMERS_MAX: usize = 10_000;
 
 /// The size in bytes at which the metadata's log is purged. The purged entries are not needed, because the checkpoint
@@ -40,8 +40,9 @@ const METADATA_BYTES_MAX: u64 = 64 << 20;
 /// How often the size of the metadata's log is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// The number of acknowledgement commands after which a checkpoint is written. It limits how many acknowledgements can
-/// be lost if the log is damaged, at the cost of one small file every few minutes.
+/// Consumers' acknowledgements are stored as commands in the metadata's log. A checkpoint is written after this many of
+/// these commands. This limits how many acknowledgements can be lost if the log is damaged, at the cost of one small
+/// file every few minutes.
 const COMMANDS_A_CHECKPOINT: u32 = 256;
 
 /// The minimum pause between two checkpoints. Without it, ten thousand registrations could cause ten thousand
@@ -91,9 +92,9 @@ impl From<SessionError> for StoreError {
 struct Gathered {
     // The first offset that is not acknowledged yet, by consumer and partition.
     offsets: HashMap<(Arc<str>, PartitionId), Offset>,
-    // The offsets in the command that is being written.
+    // The consumer offsets that are currently being written to the metadata log.
     writing: HashMap<(Arc<str>, PartitionId), Offset>,
-    // The total number of acknowledgements gathered so far.
+    // The total number of acknowledgements received from consumers so far.
     count: u64,
 }
 
@@ -194,8 +195,8 @@ impl Sessions {
         self.connected.lock().contains_key(id)
     }
 
-    /// Records in the metadata that the connected consumers are still in use. Otherwise a consumer that
-    /// acknowledges no records for weeks would expire.
+    /// Marks the connected consumers as still in use, in the cluster's metadata. Otherwise a consumer that acknowledges
+    /// no records for weeks would expire.
     pub async fn hear_connected(&self) {
         let connected: Vec<_> = self.connected.lock().keys().cloned().collect();
         for id in connected {
@@ -238,8 +239,8 @@ impl Sessions {
         u128::from(silent_us) > longest.as_micros()
     }
 
-    /// Registers a new persistent consumer with the positions `ends`. Returns the consumer's positions after the
-    /// registration.
+    /// Registers a new persistent consumer that starts reading at `ends`, the end offset of each partition. Returns the
+    /// consumer's positions after the registration.
     ///
     /// # Errors
     /// When there are too many consumers, or the registration cannot be stored.
@@ -268,8 +269,8 @@ impl Sessions {
         Some(positions)
     }
 
-    /// Accepts an acknowledgement: the consumer continues at `next`. Returns the number of the acknowledgement, which
-    /// `durable` takes as its argument.
+    /// Accepts an acknowledgement: the consumer continues at `next`. Returns a ticket. Pass it to `durable` to wait
+    /// until the new position is stored.
     pub fn acknowledge(&self, id: &Arc<str>, partition: PartitionId, next: Offset) -> u64 {
         let mut gathered = self.gathered.lock();
         let offset = gathered.offsets.entry((id.clone(), partition)).or_default();
@@ -281,7 +282,7 @@ impl Sessions {
         count
     }
 
-    /// Waits until the acknowledgement with the number `count`, and all before it, are durable.
+    /// Waits until the acknowledgement with the ticket `count`, and all before it, are durable.
     ///
     /// # Errors
     /// When they cannot become durable.
@@ -300,9 +301,9 @@ impl Sessions {
     /// Writes consumers' acknowledgements to the metadata's log, and purges the log when it is too large. Runs
     /// until `stop` is cancelled, and then makes a last attempt to write the remaining acknowledgements.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        // These tasks run concurrently, so that a purge that has to wait does not delay acknowledgements. The purge
-        // runs even if no client acknowledges here, because this broker's copy also holds the acknowledgements made at
-        // other brokers.
+        // `cutting` purges the metadata's log. It runs concurrently with the writes, so that a slow purge does not
+        // delay acknowledgements. The purge runs even if this broker has no clients, because acknowledgements made at
+        // other brokers also fill its copy of the log.
         let cutting = async {
             loop {
                 sleep(LOOK_EVERY).await;
@@ -394,15 +395,16 @@ impl Sessions {
                 if matches!(error, SessionError::Stopped(_)) {
                     self.durable.send_modify(|durable| durable.failed = Some(error));
                 } else {
-                    // Wake the writer, so that it tries again without waiting for another acknowledgement.
+                    // Wake the task that writes acknowledgements, so that it tries again without waiting for another
+                    // acknowledgement.
                     self.gathered_some.notify_one();
                 }
             }
         }
     }
 
-    /// Puts back acknowledgements that could not be written. The next command includes them, so that no acknowledgement
-    /// is reported as durable before it is stored.
+    /// Queues acknowledgements again after writing them has failed. The next write to the metadata's log includes them,
+    /// so that no acknowledgement is reported as durable before it is stored.
     fn put_back(&self, offsets: HashMap<(Arc<str>, PartitionId), Offset>) {
         let mut gathered = self.gathered.lock();
         for (consumer, next) in offsets {

@@ -93,13 +93,14 @@ impl Fetching {
         self.open += 1;
     }
 
-    // Handles the end of an answer: `END|count|p:next,p:next`.
+    // Handles the last line of the answer to a FETCH: `END|count|partition:next_offset,…`.
     fn answered(&mut self, end: &[u8], out: &mut Vec<u8>) -> anyhow::Result<()> {
         let (_count, mut rest) = number(end).context("an END without a count")?;
         self.open = self.open.saturating_sub(1);
         while !rest.is_empty() {
             let (partition, next, behind) = position(rest).context("not a position")?;
-            // If the next offset of a partition is unchanged, the partition has no more records.
+            // `asked` holds the offset of each partition's previous FETCH. If `next` is still that offset, the
+            // partition has no more records.
             if self.asked.insert(partition, next) != Some(next) {
                 self.ask(next, &partition.to_string(), out);
             }

@@ -1,10 +1,9 @@
 //! Sends records to AKLight and checks the acknowledgements.
 //!
-//! Each `ACK` must name the topic of the oldest unacknowledged record. Its offset must be one above the
-//! previous offset of its partition, unless other connections send records too. A cumulative
-//! acknowledgement (`ACKS`) contains only a number of records, so the publisher checks only that the broker
-//! does not acknowledge more records than were sent. A wrong acknowledgement ends the measurement with an
-//! error.
+//! Each `ACK` must name the topic of the oldest unacknowledged record. The offset in the `ACK` must be one above the
+//! last acknowledged offset in the same partition. If other connections send records too, the offset may be higher. A
+//! cumulative acknowledgement (`ACKS`) contains only a number of records, so the publisher checks only that the broker
+//! does not acknowledge more records than were sent. A wrong acknowledgement ends the measurement with an error.
 
 use std::sync::Arc;
 
@@ -34,7 +33,7 @@ pub struct AklightPublisher {
 }
 
 impl AklightPublisher {
-    /// Creates the encoder and parser for a connection that sends the records of `share`.
+    /// Creates the encoder and parser for one connection. `share` is the part of the load that it sends.
     pub fn new(load: &Arc<Load>, share: Share, acks: Acks) -> Self {
         let (mut heads, mut ends) = (Vec::new(), Vec::with_capacity(load.topics()));
         for topic in 0..load.topics() {

@@ -74,9 +74,10 @@ impl Guard {
         if let Some(origin) = text(header::ORIGIN) {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
-            // The `Origin` may differ from the `Host`, because a proxy may have changed the `Host`. Such a
-            // request is accepted if the browser has sent `Sec-Fetch-Site` and the name in `Origin` cannot
-            // belong to a third party.
+            // A proxy may have changed the `Host` header. So a request whose `Origin` differs from its `Host` is still
+            // accepted in two cases. In the first, the origin's host name is listed in `--http-hosts` (`is_named`). In
+            // the second, that name cannot belong to a third party (`knows`), and the browser has confirmed in
+            // `Sec-Fetch-Site` that the request does not come from another site.
             let is_own = from.eq_ignore_ascii_case(host)
                 || self.is_named(name)
                 || site.is_some() && self.knows(name);
@@ -95,7 +96,8 @@ impl Guard {
         )))
     }
 
-    /// Returns whether the host name belongs to a broker of this cluster, or cannot be registered by a third party.
+    /// Returns whether the host name belongs to a broker of this cluster, or is one that no attacker can register in
+    /// the public DNS, such as an IP address or a name without a dot.
     fn knows(&self, name: &str) -> bool {
         let lower = name.to_ascii_lowercase();
         let is_own = |own: &str| name_of(own).eq_ignore_ascii_case(name);
@@ -178,7 +180,7 @@ mod tests {
         for origin in ["http://evil.com", "null", "http://localhost:3000"] {
             assert!(status(&[host, ("origin", origin)]).is_some(), "{origin}");
         }
-        // A browser sends no `Origin` header when it loads an image for a page.
+        // A browser sends no `Origin` header when it loads an image for a page, so `Sec-Fetch-Site` alone must decide.
         for (site, refused) in
             [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
         {

@@ -4,8 +4,8 @@
 //! reached, a new connection replaces one whose client is idle, sends slowly or does not read its reply
 //! ([`Places`]).
 //!
-//! Only a few slow requests of each kind run at the same time ([`wait_turn`]). Together they cannot use all
-//! connections, so health checks are always answered.
+//! Only a few slow requests of each kind run at the same time ([`wait_turn`]). Even all kinds together cannot occupy
+//! all connections, so health checks are always answered.
 //!
 //! A connection is closed after [`CONNECTION_MAX`], even if it is active, unless it is an event stream. For
 //! an event stream, the time limit restarts with each byte that the client reads.
@@ -33,22 +33,23 @@ use super::guard::BODY_BYTES_MAX;
 use super::problem::Problem;
 use crate::places::{Noting, Place, Places};
 
-/// The maximum number of HTTP connections at once, not counting streams. This is enough for a scraper, a health check
-/// and some people.
+/// The maximum number of HTTP connections at once, not counting event streams (`/api/live`). This is enough for a
+/// metrics scraper, a health check and a few users.
 pub(super) const REQUESTS_MAX: usize = 64;
 
 /// The maximum number of event streams (`/api/live`) at once.
 pub(super) const STREAMS_MAX: usize = 32;
 
-/// The maximum number of HTTP connections at once, including streams.
+/// The maximum number of HTTP connections at once, including event streams (`/api/live`).
 pub const CONNECTIONS_MAX: usize = REQUESTS_MAX + STREAMS_MAX;
 
-/// The maximum lifetime of a connection. An event stream may last longer, and is closed only if its client
-/// reads nothing for this time. The limit does not harm scrapers, because a scrape takes only milliseconds
-/// and they can reconnect.
+/// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
+/// only milliseconds and they can reconnect. An event stream may last longer: it is closed only if its client reads
+/// nothing for this long.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 
-/// How long a request waits while too many others of its kind are in progress.
+/// Each kind of request has a limit on how many may run at once. A request over the limit waits this long for its turn,
+/// and is then refused.
 const TURN_WAIT: Duration = Duration::from_secs(10);
 
 /// A connection that fails when it has lasted too long, or when the broker evicts it to make room for another one.
@@ -98,9 +99,9 @@ pub(super) async fn wait_turn(
         Problem::passing("too many requests at the moment: try again, or ask another broker")
             .into_response()
     };
-    // While the request waits, the broker may evict its connection to make room for another client. The
-    // socket would then return an error, but hyper does not use the socket while it has received requests to
-    // process. So hyper does not notice the eviction, and the request must be ended here.
+    // While the request waits for its turn, the broker may evict its connection to make room for another client
+    // (`lease.place.lost()`). The socket would then return an error, but hyper does not touch the socket until it has
+    // processed the requests that it already holds. So hyper misses the eviction, and the request must be ended here.
     let place = tokio::select! {
         place = places.wait(lease.from()) => place,
         () = sleep(TURN_WAIT) => return busy(),
@@ -120,7 +121,8 @@ pub(super) async fn wait_turn(
 pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
     // After an error, axum's own `accept` waits a little and tries again.
     let (socket, peer) = Listener::accept(listener).await;
-    // This waits only if too many connections that were replaced by others are still closing.
+    // If all connection slots (`places`) are taken, the new connection evicts another. `wait` blocks only if too many
+    // evicted connections are still closing.
     let place = places.wait(peer.ip()).await;
     place.serve(false);
     // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for

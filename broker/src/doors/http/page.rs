@@ -28,7 +28,7 @@ const SVG: &str = "image/svg+xml";
 /// broker, and no site may show it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; manifest-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A file of the page.
+/// One of the files that make up the web page.
 #[derive(Clone, Copy)]
 struct Asset {
     name: &'static str,
@@ -82,7 +82,7 @@ const ASSETS: [Asset; 35] = [
     asset!("worker.js", SCRIPT),
 ];
 
-/// The table of metrics, as a script of the page.
+/// A JavaScript module for the web page. It exports the descriptions of the container metrics.
 static METRICS: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let table = serde_json::to_string(&Metric::OF_CONTAINERS.map(Metric::about));
     format!("export const METRICS = {};\n", table.unwrap_or_default()).into_bytes()

@@ -39,8 +39,8 @@ pub(super) struct Answers {
     subscriber: Option<Subscriber>,
     // Whether the last command was a SUBSCRIBE.
     subscribing: bool,
-    // The number of the last acknowledgement on this connection, whichever consumer it was for. A PING waits until this
-    // acknowledgement is durable.
+    // The ticket that the store returned for the last ACK on this connection, whichever consumer the ACK was for. A
+    // PING uses the ticket to wait until that ACK is durable.
     acknowledged: u64,
     place: Arc<Place>,
     // Cancelled when the client disconnects or the broker shuts down, so that no FETCH goes on waiting.
@@ -53,7 +53,7 @@ enum Then {
     Close,
 }
 
-/// What the task does next: process a command, send records to subscriptions, or end.
+/// What the connection's task does next: process a command, send records to subscriptions, or end.
 enum Wake {
     Work(Queued),
     Push,
@@ -99,9 +99,9 @@ impl Answers {
                     }
                 }
             }
-            // After a SUBSCRIBE, no records are pushed while further commands are queued, because these may be
-            // more SUBSCRIBEs of the same consumer. A persistent consumer with several patterns therefore
-            // receives all its unacknowledged records in offset order.
+            // After a SUBSCRIBE, no records are pushed while further commands are queued, because these may be more
+            // SUBSCRIBEs of the same consumer. The records of all its patterns are then pushed together, so a
+            // persistent consumer receives its unacknowledged records in offset order.
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;
@@ -145,8 +145,8 @@ impl Answers {
         Ok(wake)
     }
 
-    /// Pushes the next records of the client's subscriptions. If the push may take long, other connections are
-    /// served on other threads in the meantime. Returns whether more records can be pushed immediately.
+    /// Sends the client the next records of its subscriptions. If this may take long, other connections are served on
+    /// other threads in the meantime. Returns whether more records can be pushed immediately.
     async fn push_aside(&mut self) -> bool {
         if !self.live.is_costly() {
             return self.push();
@@ -167,7 +167,7 @@ impl Answers {
                 pushed.more
             }
             Err(error) => {
-                // The subscriptions keep their position in the log, and the next commit leads to another attempt.
+                // The subscriptions keep their position in the log, so the read is tried again after the next commit.
                 store.events().error("read", error.to_string());
                 false
             }
@@ -197,8 +197,8 @@ impl Answers {
             let answer = match ticket.look() {
                 Some(answer) => answer,
                 None => {
-                    // Finished replies are sent before this task waits. Otherwise, they would reach a
-                    // client late if that client sends commands without a pause.
+                    // The replies that are ready are sent before this task waits for `ticket`. Otherwise they would
+                    // stay in the buffer `out` for a long time if the client sends commands without a pause.
                     self.out.flush().await?;
                     ticket.settled().await
                 }

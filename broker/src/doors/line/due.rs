@@ -1,8 +1,8 @@
 //! Selects the MESSAGE lines that match the subscriptions of one connection.
 //!
-//! The lines are encoded once for all subscribers ([`SharedLines`]). This module sends ranges of these
-//! lines, and matches each topic against the subscriptions only once. [`Due::show`] selects the same records
-//! in a simpler way, by checking each record. A test compares the results of both.
+//! The lines are encoded once for all subscribers ([`SharedLines`]). This module sends ranges of these lines, and
+//! matches each topic against the subscriptions only once. A test checks that it selects the same records as the
+//! simpler [`Due::show`], which checks each record.
 
 use aklight_common::Offset;
 use aklight_store::reading::{Due, Live, Pushed};
@@ -15,14 +15,14 @@ use super::shared::{BatchLines, Numbers, SharedLines};
 #[derive(Default)]
 pub(super) struct DueLines {
     decided: Decided,
-    // This connection's own table of topic numbers. It is used for batches that no other connection is
-    // expected to read. All other batches use the topic numbers of `SharedLines`.
+    // This connection's own table of numeric topic ids. It is used for batches that no other connection is expected to
+    // read. All other batches use the topic ids of `SharedLines`.
     numbers: Numbers,
 }
 
 impl DueLines {
-    /// Makes at most one read in each partition, and writes the lines that match this connection's
-    /// subscriptions to `out`.
+    /// Writes a MESSAGE line to `out` for each new record that matches this connection's subscriptions. Reads from each
+    /// partition's log at most once.
     ///
     /// # Errors
     /// When the log cannot be read at all.
@@ -80,11 +80,12 @@ impl DueLines {
     }
 }
 
-/// A cache that says, for each topic number, whether the connection has a subscription for that topic.
+/// Caches whether the connection subscribes to a topic. Topics are identified by the numbers that were assigned to them
+/// when their MESSAGE lines were encoded.
 #[derive(Default)]
 struct Decided {
-    /// Two values that were saved when `wanted` was filled: the id of the topic numbering, and the count of
-    /// subscription changes. `wanted` is valid only while both are unchanged.
+    /// Two version numbers. The cached results in `wanted` are valid only while both are unchanged. The first changes
+    /// when the topics are renumbered. The second changes when the connection's subscriptions change.
     state: Option<(u64, u64)>,
     wanted: Vec<Option<bool>>,
 }
@@ -177,9 +178,9 @@ mod tests {
             let (mut expect, mut base) = (Vec::new(), 0);
             for (nth, records) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
-                    // All patterns are subscribed before the first batch. A pattern that was
-                    // removed may be subscribed again later, when the others have already received
-                    // some batches.
+                    // All patterns are subscribed before the first batch. Each pattern is subscribed again before the
+                    // batch with the index `from`. This tests a pattern that was unsubscribed and then returns in the
+                    // middle of the log.
                     if *from == nth || nth == 0 {
                         live.subscribe(pattern, vec![Offset(*start)]);
                     }
@@ -189,8 +190,8 @@ mod tests {
                 }
                 let batch = batch(nth as u64, 1, base, records);
                 base = batch.header.end_offset().0;
-                // The connection continues after the records that it has already checked, or at the
-                // start of a new subscription, which may be in the middle of a batch.
+                // `from` is the offset after the records that were already checked, or the start offset of a new
+                // subscription. So it may lie in the middle of the batch.
                 let partition = PartitionId(0);
                 let from = live.next(partition).min(batch.header.end_offset());
                 let mut show = |partition, offset, record: &aklight_common::record::Record<'_>| {
@@ -200,15 +201,16 @@ mod tests {
                 let end = batch.header.end_offset();
                 let due = |from| live.due(partition, from, end, &met);
                 let shown = due(from).show(&batch, &mut show).expect("decodes");
-                // The first pass only creates the lines. The second pass finds them cached and sends
-                // them.
+                // In the first pass, `shared.of` only encodes the batch as protocol lines. The second pass finds these
+                // lines in the cache and sends them.
                 for is_sent in [false, true] {
                     let lines = shared.of((partition, false), &batch, end, &mut due_lines.numbers);
                     if is_sent {
                         let lines = lines.expect("decodes");
                         let (mut sent, mut from) = (0, from);
                         while from < end {
-                            // If patterns are expensive to match, `share` stops in the middle of a batch.
+                            // `met` counts the work spent on matching patterns. Starting it at its limit simulates
+                            // expensive patterns, so that `share` stops in the middle of a batch.
                             met.set(if is_costly { MET_MAX } else { 0 });
                             let (more, upto) = due_lines.share(&due(from), &lines, &mut out);
                             prop_assert!(upto > from);

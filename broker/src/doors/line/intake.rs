@@ -21,18 +21,19 @@ use crate::places::Place;
 /// The initial limit on the number of bytes in one read of the socket.
 const READ_BYTES: usize = 64 << 10;
 
-/// The maximum number of bytes in one read. Reads grow up to this size as long as the client fills each of
-/// them. Large reads are cheaper, because the records of one read become one entry in each partition's log.
-/// The overhead of an entry equals the cost of a few hundred records.
+/// The maximum number of bytes in one read. The read buffer grows up to this size as long as every read fills it. Large
+/// reads are cheaper, because the records of one read become one entry in each partition's log. The overhead of an
+/// entry equals the cost of a few hundred records.
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// The minimum memory budget of a connection, in bytes, for lines that wait for their replies. The actual
-/// budget is this value or two lines of the maximum length, whichever is larger, plus room for two reads.
+/// Each connection has a memory budget for the lines that wait for their replies. This is its minimum, in bytes. The
+/// budget is raised, if necessary, to hold two lines of the maximum length. Room for two socket reads is then added.
 /// When the budget is used up, the broker stops reading, and TCP makes the client wait.
 const OWN_BYTES_MIN: usize = 1 << 20;
 
-/// The maximum number of work items that may wait for their replies. This limit bounds the memory of the
-/// items themselves. The memory of their lines is bounded by a separate byte budget.
+/// The maximum number of work items (a command, or the records of one socket read) that may wait for their replies.
+/// This limit bounds the memory of the items themselves. The memory of their lines is bounded by a separate byte
+/// budget.
 pub(super) const WORK_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
@@ -42,8 +43,8 @@ pub type Reading = Box<dyn AsyncRead + Send + Sync + Unpin>;
 pub(super) enum Work {
     /// Records that are being stored.
     Produced(ProducedRun),
-    /// The line of a command that is executed after the commands before it. The line was already decoded once, so it
-    /// is valid.
+    /// A command that is executed when its turn comes, kept as its line. The line was already decoded once, so it is
+    /// valid.
     Command(Bytes),
     /// A refused line.
     Refused(WireError),
@@ -65,12 +66,13 @@ pub(super) struct Intake {
     own_permits: u32,
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
-    // Whether the cluster accepts records that have headers, a null key or a null payload; `None` if that is
-    // not known. The check may take seconds to fail, so a refusal is reused for all lines of one read.
+    // Whether the cluster accepts records that have headers, a null key or a null payload; `None` if that is not known.
+    // Finding this out may take seconds and then fail. Such an error is kept for all lines of the same socket read, so
+    // that they do not each wait again.
     headers_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
-    // Cancelled when no more replies are sent, or the client has disconnected.
+    // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
     ended: CancellationToken,
     // The permit to receive a line that is longer than one read. It is held while the line arrives.
     long_line: Option<Place>,
@@ -125,7 +127,8 @@ impl Intake {
                     return self.socket;
                 }
                 Err(error) => {
-                    // The connection is broken, not just silent, so the client no longer waits for its replies.
+                    // Unlike a timeout, this error means that the connection is broken. The client can receive no more
+                    // replies, so `ended` is cancelled, which stops any FETCH that still waits for records.
                     tracing::debug!(%error, "a connection broke");
                     self.ended.cancel();
                     return self.socket;
@@ -150,13 +153,13 @@ impl Intake {
             self.long_line = Some(place);
         }
         if self.long_line.is_some() {
-            // Other connections may wait for this permit to send a long line, so this line must arrive without a long
-            // pause.
+            // This connection holds one of the few permits for long lines, and others may be waiting for it. So the
+            // read gets a timeout (`patience`), in case the client pauses in the middle of the line.
             patience = self.door.limits.stalled_max;
         }
         let buffer = self.cutter.buffer();
         if buffer.is_empty() && buffer.capacity() > 2 * READ_BYTES_MAX {
-            // The buffer contained a long line. Its memory is freed.
+            // The buffer has grown to hold a long line and is now empty, so its memory is freed.
             *buffer = BytesMut::new();
         }
         buffer.reserve(self.room);
@@ -201,14 +204,15 @@ impl Intake {
         }
         self.end_run().await?;
         self.headers_allowed.take_if(|allowed| allowed.is_err());
-        // Frees the memory of the last read, so that an idle connection does not keep it.
+        // `run` still holds the bytes of the last socket read. They are replaced with an empty buffer, so that an idle
+        // connection does not keep that memory.
         self.run.read_from(&Bytes::new());
         Ok(())
     }
 
-    /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to the other records of this read
-    /// (the run). Any other command is returned to the caller. This function is not async, because most lines
-    /// are such records and need not wait.
+    /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to `self.run`, which collects the records of
+    /// the current socket read. Any other command is returned to the caller. This function is not async, because most
+    /// lines are such records and need not wait.
     #[inline]
     fn take_record<'l>(&mut self, line: &'l [u8]) -> Option<Result<Command<'l>, WireError>> {
         let command = Command::decode(line);
@@ -226,7 +230,8 @@ impl Intake {
     }
 
     async fn take_command(&mut self, line: &[u8], command: Command<'_>) -> Result<(), Ended> {
-        // The name is stored immediately, so that a PRODUCE_ONCE directly after this command finds its producer.
+        // The producer's id is remembered immediately, because the next command may be a PRODUCE_ONCE, which needs the
+        // id.
         if let Command::RegisterProducer { id, .. } = &command {
             self.producer = Some((*id).into());
         }
@@ -235,8 +240,8 @@ impl Intake {
             let is_taken = with.sequence.is_none() || self.producer.is_some();
             if is_taken && !with.extras.get().is_none() {
                 if self.headers_allowed.is_none() {
-                    // The first record with headers may have to wait for other brokers. So the records before
-                    // it are dispatched now, and do not wait with it.
+                    // The first record with headers may have to wait until the cluster allows headers. `end_run` passes
+                    // the earlier records to their partitions now, so that they are not delayed too.
                     self.end_run().await?;
                     let allowed = self.store.allow_headers().await;
                     self.headers_allowed = Some(allowed.map_err(|e| refusal::of_store(&e)));

@@ -14,23 +14,23 @@ pub struct WantedRecords<'a> {
     at: Offset,
 }
 
-/// How much of a batch was written.
+/// How much of a batch was written to the output for a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
-    /// There may be more records.
+    /// Writing stopped early, so the batch may have more records.
     Some,
-    /// The batch was written to its end.
+    /// The end of the batch was reached.
     All,
 }
 
 impl<'a> WantedRecords<'a> {
-    /// Returns the wanted records of a batch, or of a part of one, from its beginning.
+    /// Returns the records of `piece` whose topics match `wanted`. `piece` is a batch or a part of a batch.
     #[must_use]
     pub fn of(piece: &'a Piece, wanted: &'a TopicFilter) -> Self {
         Self { wanted, records: piece.records(), at: piece.base_offset() }
     }
 
-    /// Returns the offset after the last record that was checked.
+    /// Returns the offset after the last record that was read, whether or not its topic was wanted.
     #[must_use]
     pub const fn reached(&self) -> Offset {
         self.at

@@ -31,7 +31,7 @@ use super::intake::{Intake, Reading, WORK_MAX};
 use super::outbox::{Outbox, Writing};
 use crate::places::{Noting, Place, Places};
 
-/// How long the broker keeps reading a client's input after it has ended the connection. If the socket were
+/// How long the broker keeps reading a client's input after the broker has ended the connection. If the socket were
 /// closed at once with unread input, the kernel could discard the last reply.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -46,17 +46,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// seconds that containers are given to stop.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// How long a connection must be quiet before the broker may close it to make room for another one. A
-/// producer with default settings is never quiet for this long. A new client waits longer than this before
-/// it gives up on a broker.
+/// How long a connection must be quiet before the broker may close it to make room for another one. A producer with
+/// default settings is never quiet for this long. The time is shorter than a client's timeout, so a new client can
+/// replace a quiet connection before giving up.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// How long a connection must be silent before TCP checks whether the client still exists. Without this check, the
 /// connection of a machine that vanished would stay open.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// How long a starting broker lets clients wait in the kernel's queue before it begins to refuse them. A
-/// broker usually starts within this time.
+/// How long a starting broker lets clients wait in the kernel's accept queue before it begins to refuse them. A broker
+/// usually starts within this time.
 const START_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Refuses clients with an error message until the caller drops this future. This is used while the broker
@@ -102,7 +102,8 @@ pub async fn serve(
         }
         let Some(place) = places.take(peer.ip()) else {
             store.stats().connections_refused.inc();
-            // Errors are ignored. A client that has already disconnected does not need the error message.
+            // `refuse` sends the client an error message. If that fails, the failure is ignored, because a client that
+            // has already disconnected does not need the message.
             if let Ok(refused) = refuse(socket, connections_max)
                 && let Ok(place) = refusals.clone().try_acquire_owned()
             {
@@ -172,7 +173,8 @@ pub async fn converse(
         && answered.is_ok()
         && !place.lost().is_cancelled()
     {
-        // If a socket is closed while it has unread input, the client may lose the last replies.
+        // The remaining input is read and discarded. Closing a socket with unread input resets the connection, and the
+        // client may then lose the last replies.
         let _ = timeout(LINGER, read_to_end(reading)).await;
     }
     answered
@@ -206,8 +208,8 @@ fn refuse(socket: TcpStream, max: usize) -> io::Result<TcpStream> {
     say_and_close(socket, error)
 }
 
-/// Sends one line and ends the output. The line fits into the empty buffer of a new socket, so this function never
-/// waits.
+/// Sends `error` as one line, and shuts down the sending side of the socket. The line fits into the empty buffer of a
+/// new socket, so this function never waits.
 fn say_and_close(socket: TcpStream, error: WireError) -> io::Result<TcpStream> {
     let mut line = Vec::new();
     Reply::Err(error).encode(&mut line);

@@ -128,8 +128,8 @@ async fn scan(
         let piece = match piece {
             Ok(Some(piece)) => piece,
             Ok(None) => break,
-            // The next records were deleted or are damaged (a gap). The reply ends before them, and the next FETCH
-            // reports the gap.
+            // The next records were deleted or are damaged (a gap). If the reply already has records (`room < max`), it
+            // ends here, and the next FETCH reports the gap.
             Err(StoreError::Gap(_)) if room < max => break,
             Err(error) => return Err(error.into()),
         };

@@ -45,9 +45,9 @@ pub use outbox::Writing;
 /// clients send long lines, but without a limit many incomplete lines could exhaust the memory.
 const LONG_LINES_BYTES: usize = 128 << 20;
 
-/// How long a connection may use its permit for a long line. After that, a waiting connection can take over
-/// the permit, and the first connection is closed. A permit can be taken over earlier if its holder's IP
-/// address has many permits and the waiting connection comes from another address.
+/// A connection needs a permit to receive a long line, and may hold the permit for this long. After that, a waiting
+/// connection can take over the permit, and the connection that held it is closed. A permit can be taken over earlier
+/// if its holder's IP address has many permits and the waiting connection comes from another address.
 const LONG_LINE_MIN: Duration = Duration::from_secs(5);
 
 /// The state that all connections share.
@@ -56,15 +56,15 @@ pub struct LineDoor {
     limits: Limits,
     /// The MESSAGE lines that are made once and sent to many subscribers.
     lines: Arc<SharedLines>,
-    /// The permits for long lines. A connection needs a permit when it has received 64 KiB of a line without
-    /// its end, and keeps the permit until the line is complete. The number of permits is limited, so that all
-    /// these lines together use about [`LONG_LINES_BYTES`] at most. There are always at least two permits,
-    /// because `--max-line` can be at most half of that memory limit.
+    /// The permits for long lines. A connection needs a permit once it has received 64 KiB of an unfinished line, and
+    /// keeps the permit until the line is complete. The number of permits is limited, so that all these lines together
+    /// use about [`LONG_LINES_BYTES`] at most. There are always at least two permits, because `--max-line` can be at
+    /// most half of that memory limit.
     long_lines: Arc<Places>,
 }
 
 impl LineDoor {
-    /// Creates the state for connections to a store.
+    /// Creates the state that all client connections share.
     #[must_use]
     pub fn new(store: Arc<Store>, limits: Limits, clock: SharedClock) -> Arc<Self> {
         let places = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);

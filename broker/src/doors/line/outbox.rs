@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::lines::{WantedRecords, Written};
 
-/// The number of buffered bytes at which part of a long reply is written to the socket. With writes of this size, the
-/// system call costs only a small fraction of a microsecond for each line.
+/// During a long reply, the buffer is written to the socket whenever it holds this many bytes. With writes of this
+/// size, the system call costs only a small fraction of a microsecond for each line.
 const LARGE: usize = 64 << 10;
 
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.
@@ -94,8 +94,8 @@ impl Outbox {
         lines.put(&mut self.bytes, topic, offset);
     }
 
-    /// Adds the lines of a batch's records until the output is large enough to be written. Subtracts the number of
-    /// added records from `room`.
+    /// Adds one line for each record, until the output is large enough to be written. `room` is the number of records
+    /// that may still be added, and is reduced accordingly.
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
@@ -190,7 +190,8 @@ impl Outbox {
         let pieces = pieces(&self.bytes, self.start, &self.shared);
         let all: Vec<_> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
         let (sent, unsent) = all.split_at(written);
-        // If the last write ended within a line, the rest of this line is sent first.
+        // If the last write ended within a line, the rest of that line is sent first, so that the error message below
+        // begins on a new line.
         let in_line = sent.last().is_some_and(|byte| *byte != b'\n');
         let line = if in_line { memchr::memchr(b'\n', unsent).map_or(0, |at| at + 1) } else { 0 };
         let mut farewell = unsent[..line].to_vec();
@@ -205,7 +206,8 @@ impl Outbox {
     }
 }
 
-/// Returns everything that is to be written, in its order.
+/// Returns the slices to write to the socket, in order: `bytes` from `start` on, with each buffer of `shared` inserted
+/// at its position.
 fn pieces<'a>(bytes: &'a [u8], start: usize, shared: &'a [(usize, Bytes)]) -> Vec<IoSlice<'a>> {
     let mut pieces = Vec::with_capacity(2 * shared.len() + 1);
     let mut from = start;

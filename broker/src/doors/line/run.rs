@@ -35,12 +35,13 @@ pub(super) struct Span {
 }
 
 impl RunText {
-    /// Returns the position of a topic that is a slice of these bytes.
+    /// Returns the position of `topic` in the received bytes. `topic` must be a slice of them.
     #[inline]
     fn span(&self, topic: &str) -> Span {
         let start = topic.as_ptr().addr().wrapping_sub(self.0.as_ptr().addr());
         debug_assert!(start + topic.len() <= self.0.len(), "it was cut from there");
-        // Both numbers fit, because a read is much shorter than 4 GiB and the length of the topic was checked.
+        // `start` fits into a `u32`, because one socket read is much shorter than 4 GiB. The topic's length fits into a
+        // `u8`, because it was checked earlier.
         let (start, len) = (u32::try_from(start), u8::try_from(topic.len()));
         Span { start: start.unwrap_or(u32::MAX), len: len.unwrap_or(u8::MAX) }
     }
@@ -60,7 +61,7 @@ pub(super) struct ProducedRun {
     pub(super) tickets: Vec<Ticket>,
 }
 
-/// Collects the PRODUCE commands that arrive in one read of the socket (a run).
+/// Collects a run: the PRODUCE commands that arrive in one read of the socket.
 pub(super) struct RunBuilder {
     text: RunText,
     slots: Vec<Slot>,
@@ -71,7 +72,8 @@ pub(super) struct RunBuilder {
     bytes: usize,
 }
 
-/// The approximate number of bytes that a refused line takes from the connection's budget until it is answered.
+/// The approximate memory, in bytes, that a refused command uses until its error is sent. It counts against the
+/// connection's memory limit.
 const REFUSAL_BYTES: usize = 256;
 
 impl RunBuilder {
@@ -86,7 +88,7 @@ impl RunBuilder {
         }
     }
 
-    /// Sets the bytes that contain the next lines.
+    /// Sets the received bytes from which the next commands are parsed.
     pub(super) fn read_from(&mut self, text: &Bytes) {
         self.writer.expect(text.len());
         self.text = RunText(text.clone());
@@ -96,14 +98,14 @@ impl RunBuilder {
         self.slots.is_empty()
     }
 
-    /// Returns how many bytes of the connection's memory budget the commands of this run need.
+    /// Returns how many bytes of the connection's memory budget the collected commands need.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Adds a refusal as the reply to the next command.
     pub(super) fn refuse(&mut self, error: WireError) {
-        // The error uses memory until it is sent, so it counts towards the connection's budget. A fixed amount
+        // The error uses memory until it is sent, so it counts towards the connection's memory budget. A fixed amount
         // is charged, because the size of the error does not depend on the length of the refused line.
         self.bytes += REFUSAL_BYTES;
         self.slots.push(Slot::Refused);
@@ -143,16 +145,16 @@ impl RunBuilder {
             Err(error) => return self.refuse(refusal::of_store(&error)),
         };
         if self.slots.is_empty() {
-            // Reserves memory for as many commands as in the previous run, because a client that has sent many records
-            // will probably send as many again.
+            // `slots` has one element per PRODUCE command. Reserve as many as the previous socket read needed
+            // (`slots_before`), because a client that has sent many records will probably send as many again.
             self.slots.reserve(self.slots_before);
         }
         self.slots.push(Slot::Batch { partition, topic: self.text.span(record.topic) });
     }
 
-    /// Sends each partition its batch. Waits up to a few seconds for memory and for room in the partition's
-    /// queue, and refuses the records if either is still unavailable. The [`Ticket`] of each batch receives
-    /// the result, which may be such a refusal.
+    /// Sends each partition its batch. Waits up to a few seconds for memory and for room in the partition's queue, and
+    /// refuses the batch if either is still unavailable. The result of each batch, including a refusal, arrives through
+    /// its [`Ticket`].
     pub(super) async fn dispatch(&mut self) -> ProducedRun {
         let tickets = self.writer.hand_in().await;
         self.bytes = 0;

@@ -1,17 +1,17 @@
 //! Encodes MESSAGE lines once and shares them among many subscribers.
 //!
-//! A line does not depend on its receiver, so all subscribers can get the same lines of a batch. The lines
-//! of the latest commits are cached for subscribers that reach them a moment later. A subscriber that wants
-//! only some of the topics gets ranges of these lines. Each topic has a number. A subscriber matches a topic
-//! against its patterns only once, and stores the result in its own table under that number.
+//! A line does not depend on its receiver, so all subscribers can get the same lines of a batch. The lines of the
+//! latest commits are cached for subscribers that reach them a moment later. A subscriber that wants only some of the
+//! topics gets ranges of these lines. Each topic has a numeric id. A subscriber matches a topic against its patterns
+//! only once, and stores the result in its own table under that id.
 //!
 //! Invariants: Lines are made only from committed batches, which never change. As a further precaution, the
 //! cache key is the index and term of the batch's Raft entry, and not the offset of its first record. The
 //! cached lines take at most [`KEPT_BYTES_MAX`] bytes. No lines are cached while there are fewer than two
 //! subscribers.
 //!
-//! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a
-//! batch encodes the lines itself and uses its own topic numbers, so other subscribers do not wait for it.
+//! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch
+//! encodes the lines itself and assigns its own topic ids, so other subscribers do not wait for it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -35,28 +35,29 @@ const KEPT_BYTES_MAX: usize = 2 << 20;
 /// because the cache is searched linearly.
 const KEPT_MAX: usize = 64;
 
-/// The maximum number of topics that have a number at the same time. At this limit, all numbers are discarded and
+/// The maximum number of topics that have a short numeric id. When the limit is reached, all ids are discarded and
 /// assigned anew.
 const NUMBERS_MAX: usize = 16 << 10;
 
-/// The maximum size of a batch whose lines are kept, in bytes. The size is limited because other subscribers wait while
-/// the lines are made.
+/// The maximum size in bytes of a batch whose MESSAGE lines are cached. The size is limited because other subscribers
+/// wait while the lines are encoded.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The lines of a batch are cached only if the batch is within `NEAR_RECORDS` records of the end of the log.
-/// Subscribers that are further behind are each at a different position, so they could not share lines.
+/// The protocol lines for a batch's records are cached only if the batch is within `NEAR_RECORDS` records of the end of
+/// the log. Subscribers that are further behind are each at a different position, so one of them could not reuse the
+/// lines cached for another.
 const NEAR_RECORDS: u64 = 16 << 10;
 
 /// The usual difference, in bytes, between the size of a MESSAGE line and the size of its record in the batch. The
 /// line is longer because a batch contains the name of each topic only once.
 const LINE_BYTES: usize = 48;
 
-/// The lines of a batch's records.
+/// The records of a batch, encoded as MESSAGE lines.
 pub struct BatchLines {
     entry: Entry,
     base: Offset,
     text: Bytes,
-    /// One pair for each line: the position at which the line ends, and the number of its topic.
+    /// One pair for each line: the position at which the line ends, and the numeric id of its topic.
     lines: Vec<(u32, u32)>,
     numbering: u64,
     /// The memory that the lines use, in bytes.
@@ -72,17 +73,18 @@ impl BatchLines {
         self.base
     }
 
-    /// The lines, one after another.
+    /// The batch's MESSAGE lines, one after another.
     pub const fn text(&self) -> &Bytes {
         &self.text
     }
 
-    /// The number of each line's topic.
+    /// For each line, the numeric id of its topic.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = u32> {
         self.lines.iter().map(|(_, topic)| *topic)
     }
 
-    /// Identifies the numbering of the topics. A number means the same topic only within one numbering.
+    /// Returns the id of the table that assigned the topic numbers of these lines. In another table, the same number
+    /// may mean another topic.
     pub const fn numbering(&self) -> u64 {
         self.numbering
     }
@@ -100,7 +102,7 @@ impl BatchLines {
     }
 }
 
-/// The MESSAGE lines of the latest commits, and the numbers of their topics.
+/// A cache of the MESSAGE lines of recently committed batches. It also assigns a numeric id to each topic.
 #[derive(Default)]
 pub struct SharedLines {
     state: Mutex<KeptLines>,
@@ -109,13 +111,14 @@ pub struct SharedLines {
 #[derive(Default)]
 struct KeptLines {
     subscribers: usize,
-    // This list is short, and it is searched from the newest batch.
+    // The cached batches, oldest first. There are few of them, so a linear search from the newest is fast enough.
     kept: VecDeque<Arc<BatchLines>>,
     kept_bytes: usize,
     numbers: Numbers,
 }
 
-/// Registers one subscriber of the shared lines. Dropping this guard removes the subscriber from the count.
+/// A guard that counts as one subscriber of `SharedLines` until it is dropped. Lines are cached only while there are at
+/// least two subscribers.
 pub struct Subscriber(Arc<SharedLines>);
 
 impl Drop for Subscriber {
@@ -129,16 +132,17 @@ impl Drop for Subscriber {
 }
 
 impl SharedLines {
-    /// Adds a subscriber to the count.
+    /// Counts one more subscriber, until the returned guard is dropped.
     #[must_use]
     pub fn join(self: &Arc<Self>) -> Subscriber {
         self.state.lock().subscribers += 1;
         Subscriber(self.clone())
     }
 
-    /// Returns the lines of a committed batch, with or without the headers of its records. `end` is the high watermark
-    /// of the partition. If no other subscriber is expected to ask for these lines, the numbers of the topics are taken
-    /// from `own`.
+    /// Returns the MESSAGE lines of a committed batch, with or without record headers. `end` is the high watermark of
+    /// the partition. Each line is tagged with an id for its topic. The lines and the ids are normally shared by all
+    /// subscribers. If the batch is large or far behind `end`, it is encoded for this subscriber alone, with ids from
+    /// `own`, the subscriber's private table of topic ids.
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
@@ -160,8 +164,8 @@ impl SharedLines {
         if let Some(known) = state.kept.iter().rev().find(|known| known.entry == entry) {
             return Ok(known.clone());
         }
-        // The lines are encoded while the lock is held. Other subscribers that need the same batch must wait,
-        // but waiting is faster than encoding the lines themselves.
+        // The lines are encoded while the lock is held. Other subscribers that need the same batch must wait, but that
+        // takes less time than if each of them encoded the batch again.
         let lines = Arc::new(state.numbers.encode(entry, batch)?);
         if state.subscribers > 1 {
             state.keep(lines.clone());
@@ -186,10 +190,11 @@ impl KeptLines {
     }
 }
 
-/// Gives each topic a number. A subscriber uses this number as an index into its cache of wanted topics.
+/// Gives each topic a numeric id. A subscriber caches whether it wants each topic, and uses the id as an index into
+/// that cache.
 pub struct Numbers {
     of: HashMap<Box<[u8]>, u32, RandomState>,
-    /// Identifies this numbering. The same number can mean another topic in another numbering.
+    /// The unique id of this table. Two tables may give the same number to different topics.
     numbering: u64,
 }
 
@@ -220,7 +225,8 @@ impl Numbers {
     }
 
     fn encode(&mut self, entry: Entry, batch: &Batch) -> Result<BatchLines, BodyError> {
-        // Topics get new numbers only between batches, because the numbers must not change within a batch.
+        // `self.of` maps each topic to a numeric id. When it is full, it is cleared only here, between batches, because
+        // a topic's id must not change within a batch.
         if self.of.len() >= NUMBERS_MAX {
             self.forget();
         }
@@ -238,7 +244,7 @@ impl Numbers {
             let (topic, number) = record.topic;
             let content = (record.key, record.payload);
             messages.put(&mut text, topic, offset, content, record.extras);
-            // The length fits into 32 bits, because the lines of a batch are shorter than a gigabyte
+            // The length of `text` fits into 32 bits, because the lines of a batch are shorter than a gigabyte
             // (`BODY_BYTES_MAX`).
             lines.push(((text.len() - start) as u32, number));
             offset = offset.next();
@@ -259,15 +265,15 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Generates records with a topic, a key and a payload. The payloads have all lengths, and some contain bytes that
-    /// need an escape.
+    /// Generates records with a topic, a key and a payload. The payloads range from empty to long, and some contain
+    /// bytes that need an escape.
     pub(in super::super) fn records() -> impl Strategy<Value = Vec<(String, Vec<u8>, Vec<u8>)>> {
         let topic = prop_oneof![
             3 => prop::sample::select(vec!["a/b", "a/c", "a", "c", "$x/b"]).prop_map(str::to_owned),
             1 => (0..200).prop_map(|n| format!("a/{n}")),
         ];
         let byte = || prop_oneof![4 => Just(b'x'), 1 => any::<u8>()];
-        // A long payload repeats a short one, because it takes long to generate each byte separately.
+        // A long payload is made by repeating 100 random bytes, because generating every byte separately would be slow.
         let long = vec(byte(), 100).prop_map(|bytes| bytes.repeat(50));
         let payload = prop_oneof![9 => vec(byte(), 0..80), 1 => long];
         vec((topic, vec(byte(), 0..3), payload), 0..40)
@@ -313,7 +319,8 @@ pub(super) mod tests {
             let (mut names, mut own) = (HashMap::new(), Numbers::default());
             for (nth, (records, base)) in (0..).zip(&batches) {
                 let (partition, batch) = (PartitionId(2), batch(nth, 1, *base, records));
-                // Every second batch is far from the end of the log.
+                // For every second batch, the log's `end` is `NEAR_RECORDS` further on. Such a batch is too old for its
+                // lines to be cached for other subscribers.
                 let end = Offset(batch.header.end_offset().0 + nth % 2 * NEAR_RECORDS);
                 let lines = shared.of((partition, false), &batch, end, &mut own).expect("decodes");
                 prop_assert_eq!(lines.topics().len(), records.len());
@@ -325,7 +332,8 @@ pub(super) mod tests {
                     Reply::Message { topic, offset, partition, key, payload, extras: Default::default() }.encode(&mut expect);
                     prop_assert!(lines.text()[lines.start(line)..].starts_with(&expect));
                     prop_assert_eq!(lines.topic(line), topic);
-                    // Within one numbering, a number always means the same topic.
+                    // `numbering` identifies the table that assigns ids to topics. Within one table, an id always means
+                    // the same topic.
                     let known = names.entry((lines.numbering(), number)).or_insert(topic);
                     prop_assert_eq!(known, &topic);
                 }

@@ -114,15 +114,15 @@ fn up_to_a_refused_one(
     messages: BoxStream<'static, Envelope>,
     refused: Arc<OnceLock<PeerError>>,
 ) -> impl Stream<Item = wire::Envelope> + Send {
-    // No messages are read after a refused one, so `refused` is set only once.
+    // The stream ends at the first message that is too long, so `refused` is set only once.
     messages.scan(refused, |refused, message| {
         let checked = check_length(&message).map_err(|error| refused.set(error));
         ready(checked.is_ok().then(|| wire::Envelope::from(message)))
     })
 }
 
-/// Returns the reply or the error of a call. If the call failed, its connection (`link`) is no longer used.
-/// But a timeout discards the connection only if several calls in a row have timed out.
+/// Returns the reply or the error of a call. The call's connection (`link`) is discarded after several timeouts in a
+/// row, or at once after any other failure.
 fn outcome<T>(
     links: &Links,
     link: &Arc<Link>,

@@ -200,7 +200,7 @@ async fn send_body(body: Outgoing, stream: &mut SendStream<Bytes>) -> Result<(),
             body.as_mut().poll_frame(context).map(Ok)
         });
         let Some(frame) = frame.await? else { break };
-        // A request has no trailers.
+        // A frame without data would hold HTTP trailers. Requests have no trailers, so nothing is lost by skipping it.
         let Ok(mut data) = frame?.into_data() else { continue };
         while !data.is_empty() {
             stream.reserve_capacity(data.len());

@@ -27,8 +27,8 @@ use super::wire::peer_client::PeerClient;
 /// connection to a removed broker.
 const LINKS_MAX: usize = 64;
 
-/// The number of consecutive timeouts after which a connection is dropped. If the messages are heartbeats, this takes
-/// about a second. A broker that is only slow replies to some messages in time, so its connection is kept.
+/// The number of consecutive timeouts after which a connection is dropped. For heartbeats, this many timeouts take
+/// about a second. If a broker is merely slow, some of its replies arrive in time, so its connection is kept.
 const TIMEOUTS_MAX: u32 = 4;
 
 /// A connection to one broker, for one class of messages (lane).
@@ -180,7 +180,7 @@ mod tests {
         (0..TIMEOUTS_MAX).for_each(|_| links.note_timeout(&link));
         let new = get();
         assert!(!Arc::ptr_eq(&link, &new));
-        // The failure of the old connection is reported late. The new connection is kept.
+        // The old connection (`link`) is reported as failed after it was replaced. This must not remove `new`.
         links.forget(&link);
         assert!(Arc::ptr_eq(&new, &get()));
     }

@@ -1,17 +1,17 @@
 //! Accepts connections of other brokers, and passes their messages to a [`PeerHandler`].
 //!
-//! Each connection runs in a task of its own, and so does each message or stream on it. If the caller gives
-//! up or disconnects, its handler is dropped at an `await`. The handler must therefore not leave an
+//! Each connection runs in a task of its own, and so does each message or stream on it. If the sending broker gives up
+//! or disconnects, the handler of its message is dropped at an `await`. The handler must therefore not leave an
 //! operation half done at any `await`. Work that must continue belongs in a task of its own.
 //!
 //! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because
 //! they could last forever; messages that are being answered have [`DRAIN`] to finish; then all connections
 //! are closed.
 //!
-//! A connection that sends no data is closed, because a broker connects only when it has something to send.
-//! A connection that does not speak HTTP/2 is closed too. When there are too many connections, a new one
-//! replaces a connection that has not sent a valid message yet. If there is no such connection, it replaces
-//! the one that has been quiet for longest. Untrusted clients therefore cannot lock brokers out.
+//! A connection that sends no data is closed, because a broker connects only when it has something to send. A
+//! connection that does not speak HTTP/2 is closed too. When there are too many connections, a new one replaces a
+//! connection that has not sent a valid message yet. If all have sent one, the new connection replaces the connection
+//! that has been quiet for longest. Untrusted clients therefore cannot lock brokers out.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,8 +45,8 @@ use super::{
 };
 use crate::places::{Noting, Place, Places};
 
-/// The maximum number of connections at once. Each broker opens one connection for each class of messages, and old
-/// connections may still be closing while it connects again.
+/// The maximum number of connections at once. Each other broker opens several connections, one for each class of
+/// messages (such as heartbeats or snapshots). Its old connections may still be closing while it connects again.
 const CONNECTIONS_MAX: usize = 128;
 
 /// The maximum number of messages and streams in progress on one connection. The sender holds back any others. This
@@ -113,8 +113,9 @@ pub(super) async fn serve_with(
         loop {
             let Some((socket, from)) = accept(&listener).await? else { continue };
             let place = Arc::new(places.wait(from.ip()).await);
-            // A later connection may replace this one at any time. The other broker then connects again when it has
-            // something to send.
+            // `serve(false)` marks this connection as waiting for its client. So if the connection limit is reached, it
+            // may be closed at any time to make room for a new one. The broker that opened it then connects again when
+            // it has something to send.
             place.serve(false);
             let door = door.clone();
             let cut = cut.clone();
@@ -224,7 +225,8 @@ impl Peer for Desk {
 
     async fn call(&self, request: Request<wire::Envelope>) -> Result<Response<Reply>, Status> {
         let message: Envelope = request.into_inner().into();
-        // A Hello message does not show that the sender is a broker, because every sender gets an answer to it.
+        // A successful request proves that the sender is a broker. A `Hello` request proves nothing, because anyone
+        // gets an answer to it.
         let proves = Kind::from_number(message.kind).is_some_and(|kind| kind != Kind::Hello);
         let answer = self.handler.call(message).await;
         if proves && answer.is_ok() {
@@ -263,7 +265,7 @@ fn up_to_a_broken_one(
     })
 }
 
-/// The remaining answers to a stream.
+/// The answers that are still to be sent for another broker's stream of messages.
 struct Answering {
     answers: Answers,
     /// The error for a message that could not be read. It is sent after the answers to all earlier messages.

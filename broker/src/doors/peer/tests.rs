@@ -260,7 +260,7 @@ async fn an_error_is_the_last_answer() {
 async fn a_lane_that_stands_still_holds_up_no_other() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
-    // These streams are not read, and there are enough of them to fill the window of their
+    // These streams are not read, and there are enough of them to fill the HTTP/2 flow-control window of their
     // connection.
     let mut stalled = Vec::new();
     for _ in 0..10 {
@@ -361,8 +361,8 @@ async fn a_dead_broker_is_told_at_once_and_a_new_one_is_found_at_once() {
         assert!(ask(&transport, &peer, say("hello")).await.is_ok());
         let address = broker.kill().await;
         let gone = async {
-            // The first message may still be sent on the old connection, so the test sends several.
-            // Each must fail before its time limit expires.
+            // The first message may still use the old connection to the killed broker, and then fails with another
+            // error than "refused". So the test sends several. Each must fail before its time limit expires.
             let mut why = String::new();
             for _ in 0..10 {
                 why = unreachable(ask(&transport, &peer, say("hello")).await);
@@ -400,8 +400,8 @@ async fn who_takes_all_and_answers_nothing_is_connected_to_anew() {
     let address = listener.local_addr().expect("bound").to_string();
     let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::new());
     let thrice = async {
-        // The connections are kept open, so that the missing answers are the only sign of a
-        // failure.
+        // The listener keeps the accepted `connections` open but never answers. So `transport` can detect the failure
+        // only by the missing answers.
         let mut connections = Vec::new();
         while connections.len() < 3 {
             let ttl = Duration::from_millis(20);
@@ -476,7 +476,7 @@ async fn rubbish_is_cut_off_and_harms_nobody() {
         let mut socket = TcpStream::connect(broker.address).await.expect("connected");
         socket.write_all(bytes).await.expect("sent");
         let mut rest = Vec::new();
-        // The broker may end or reset the connection.
+        // A read error is ignored, because the broker may either close or reset the connection.
         let _ = timeout(FOR_EVER, socket.read_to_end(&mut rest)).await.expect("cut off");
     }
     assert!(ask(&transport, &broker.peer(), say("after")).await.is_ok());
@@ -498,8 +498,8 @@ async fn strangers_who_say_nothing_do_not_keep_brokers_out() {
     }
     assert!(ask(&transport, &peer, say("still there")).await.is_ok(), "it keeps its place");
     assert!(ask(&GrpcTransport::new(), &peer, say("a new one")).await.is_ok());
-    // A connection that has sent only Hello messages is not trusted. So it cannot displace the
-    // connection of a real broker.
+    // Anybody may send a Hello message. A connection that has sent only Hello messages is therefore not trusted, and
+    // cannot displace the connection of a real broker.
     let mut answers =
         open(&transport, &peer, stream::iter([say("one")]).chain(stream::pending())).await;
     assert!(answers.next().await.expect("an answer").is_ok());
@@ -533,8 +533,8 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
     let _ = timeout(FOR_EVER, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
-    // `quiet` connected before `silent`. If the time limit also applied to `quiet`, the broker
-    // would have closed that connection first.
+    // `silent` never sent anything, and was closed at the time limit. `quiet` connected earlier, so it too would be
+    // closed by now if the time limit applied to it.
     sender.send(say("still there?")).await.expect("taken");
     assert!(quiet.next().await.expect("an answer").is_ok());
 }

@@ -12,7 +12,7 @@ use ratatui::text::Span;
 
 use super::theme::Theme;
 
-/// The glyphs of a curve, from the lowest to the highest value.
+/// The glyphs of a sparkline, from the lowest to the highest value.
 const STEPS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 
 /// Returns a line whose thick part shows how much of a resource is used.
@@ -78,8 +78,8 @@ pub fn fit_name(name: &str, width: usize) -> String {
 /// Below this width, a shortened name has no room for its beginning and its end.
 const NAME_WIDTH_MIN: usize = 4;
 
-/// Shortens names to `width` while keeping different names distinguishable, wherever they differ. If
-/// different names would look the same after shortening, their common prefix is left out.
+/// Shortens names to `width`, but keeps different names distinguishable. If different names would look the same after
+/// shortening, their common prefix is left out.
 pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     let mut fitting: Vec<String> = names.iter().map(|name| fit_name(name, width)).collect();
     let mut alike: BTreeMap<&str, Vec<usize>> = BTreeMap::new();

@@ -19,7 +19,7 @@ const BYTES_LEAST: f64 = 1024.0;
 /// The unit of a chart's numbers.
 #[derive(Debug, Clone, Copy)]
 pub enum Scale {
-    /// Percent of one CPU, or of all memory.
+    /// A percentage: of one CPU in a CPU chart, or of the available memory in a memory chart.
     Percent,
     /// Bytes per second.
     Bytes,
@@ -55,7 +55,7 @@ pub struct Picture<'a> {
     pub curves: Vec<(&'a Series, Style)>,
     /// The unit of the numbers.
     pub scale: Scale,
-    /// The value that means 100% use of the resource, if there is such a value. The vertical axis goes
+    /// The value at which the resource is fully used, or `None` if there is no such value. The vertical axis goes
     /// beyond this value only if a sample is higher.
     pub most: Option<f64>,
     /// The time span of the chart.

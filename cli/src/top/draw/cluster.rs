@@ -17,7 +17,7 @@ use crate::top::rows::Tone;
 /// The heading and the rows of a table.
 type Texts = (Vec<String>, Vec<Vec<String>>);
 
-/// Draws the page of the cluster.
+/// Draws the page that shows the state of the cluster.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some((members, before)) = &app.members else {
         return instead(theme, frame, area, &["Asking a broker…".to_owned()]);

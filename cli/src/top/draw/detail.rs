@@ -17,7 +17,7 @@ use crate::top::figures::{bytes, cpus, duration, in_unit, percent};
 use crate::top::rows::{self, Tone};
 use crate::top::series::Series;
 
-/// The number of lines for the description of the container, and for its events.
+/// The number of screen lines for the container's description (`FACT_LINES`) and for its events (`EVENT_LINES`).
 const FACT_LINES: u16 = 3;
 const EVENT_LINES: u16 = 6;
 
@@ -29,8 +29,8 @@ const GLYPHS: [usize; 2] = [60, 30];
 /// wide form has one character for each second.
 const WIDTH_LONG: u16 = 130;
 
-/// The total width of the two labels beside the chart that shows the minute before an event. The left
-/// label is the metric's name, and the right label is its highest value.
+/// The total width of the two labels beside the chart that shows the minute before an event. The left label is the
+/// metric's name, and the right label is the metric's highest value.
 const BESIDE_GLYPHS: usize = 11;
 
 /// The longest time between two points that a chart still connects with a line. The first limit applies
@@ -239,7 +239,7 @@ fn events(
     frame.render_widget(last_minute(theme, newest_first[chosen], glyphs), last);
 }
 
-/// Returns the curves of the last minute before an event.
+/// Returns small charts of the container's CPU and memory use in the minute before an event.
 fn last_minute(theme: Theme, event: &Event, glyphs: usize) -> Text<'static> {
     if event.last_cpu.is_empty() && event.last_memory.is_empty() {
         return Text::default();

@@ -13,7 +13,8 @@ use crate::top::figures::{bytes, clock, cpus, percent};
 use crate::top::record::unescape;
 use crate::top::rows::Tone;
 
-/// The maximum number of lines. If there are more hosts, the last line says how many are not shown.
+/// The maximum number of screen lines for the list of hosts. If there are more hosts, the last line says how many are
+/// not shown.
 pub const LINES_MAX: usize = 4;
 
 /// The widths of the columns after a host's name.
@@ -25,8 +26,8 @@ struct Shape {
     cost: u16,
 }
 
-/// The layouts, the widest first. The first layout that leaves enough room for the names is used. If no layout
-/// does, the last one is used.
+/// The possible column widths (layouts) of a host's line, the widest first. The first layout that leaves enough room
+/// for the host names is used. If no layout does, the last one is used.
 const SHAPES: [Shape; 4] = [
     Shape { bar: 10, curve: 12, disk: 26, cost: 17 },
     Shape { bar: 10, curve: 12, disk: 26, cost: 0 },
@@ -51,7 +52,8 @@ pub fn lines(app: &App) -> u16 {
 /// Draws the hosts.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut hosts: Vec<_> = app.model.hosts.iter().collect();
-    // If there is no room for all hosts, those that are currently measured come first.
+    // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
+    // room for all.
     hosts.sort_by_key(|(_, host)| host.usage.silent_ms(app.now_ms).is_some());
     let shown = if hosts.len() > LINES_MAX { LINES_MAX - 1 } else { hosts.len() };
     let names: Vec<String> = hosts.iter().map(|(name, _)| unescape(name)).collect();
@@ -87,7 +89,7 @@ impl Shape {
     /// the width that remains for names.
     fn beside(longest: usize, width: u16) -> (Self, usize) {
         let room = |shape: Self| {
-            // Each column needs a blank before it. The mark before the name needs two characters.
+            // Each column needs a blank before it. The status symbol before the host's name needs two characters.
             let taken: u16 = 2 + shape.widths().map(|width| width + 1).sum::<u16>();
             usize::from(width.saturating_sub(taken))
         };
@@ -133,8 +135,8 @@ fn row<'a>(
         ]),
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
-    // If the host's clock is wrong, this cell shows the clock's error instead of the network use, because
-    // there is no room for both.
+    // `clock` is a warning text, which is empty unless the host's clock is wrong. The warning replaces the network use
+    // in this cell, because there is no room for both.
     cells.push(match clock.is_empty() {
         true => flow(theme, "NET", usage.network.get(), ["↓", "↑"]),
         false => Line::styled(clock, theme.tone(Tone::Warn)).right_aligned().into(),

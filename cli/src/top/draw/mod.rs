@@ -29,7 +29,7 @@ pub use theme::Theme;
 const COLUMNS_MIN: u16 = 80;
 const LINES_MIN: u16 = 24;
 
-/// The minimum width of the screen at which the number of running containers is shown.
+/// The number of running containers is shown only if the screen is at least this wide.
 const WIDTH_RUNNING: u16 = 100;
 
 /// Draws the whole screen.

@@ -50,7 +50,7 @@ impl Theme {
         if self.colours { self.fg(QUIET) } else { Style::new().add_modifier(Modifier::DIM) }
     }
 
-    /// Returns the style of lines, and of the empty part of a bar.
+    /// Returns the style of borders, separators and axes, and of the empty part of a bar.
     pub fn track(self) -> Style {
         if self.colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
     }
@@ -80,7 +80,7 @@ impl Theme {
         }
     }
 
-    /// Returns the style for the used share of a resource.
+    /// Returns the style (good, warning or bad) that shows how much of a resource is in use.
     pub fn share(self, share: f64) -> Style {
         match share {
             share if share >= SHARE_BAD => self.fg(BAD),

@@ -6,16 +6,15 @@
 //!              └── connection lost, temporary error ──┘
 //! ```
 //!
-//! When a consumer subscribes to several patterns, the broker may push records before it has received
-//! the last SUBSCRIBE. Such a record can arrive before older records of the remaining patterns.
-//! Acknowledging it would also acknowledge those older records, which the caller has not seen. So the
-//! client sends no acknowledgement for the early record or for any lower offset. Later records arrive in
-//! order, and acknowledging one of them covers these offsets too.
+//! When a consumer subscribes to several patterns, the broker may push records before it has received the last
+//! SUBSCRIBE. Such an early record can arrive before older records of the remaining patterns. Acknowledging it would
+//! also acknowledge those older records, which the caller has not seen. So the client sends no acknowledgement for the
+//! early record or for any lower offset. Later records arrive in order, and acknowledging one of them covers these
+//! offsets too.
 //!
-//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition
-//! is kept. However quickly the caller acknowledges, only one batch is sent per round trip. Invariant
-//! for the offsets of each partition: durable ≤ on the way ≤ queued. If a partition has no offset in one
-//! of these three states, the invariant applies to the other states.
+//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition is kept. However
+//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant for the offsets of each partition:
+//! durable ≤ on the way ≤ queued. A state in which the partition has no offset is left out of this comparison.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +36,9 @@ pub(super) struct Acks {
 }
 
 impl Acks {
-    /// Queues an acknowledgement. Returns false, and queues nothing, if an earlier acknowledgement includes the
-    /// offset, or if acknowledging the offset could skip records that the caller has not seen (`ran_ahead`).
+    /// Queues an acknowledgement. Returns false, and queues nothing, if an earlier acknowledgement covers the offset.
+    /// Also returns false if the record may have arrived ahead of older records (see `ran_ahead`). Acknowledging it
+    /// would acknowledge those older records too, before the caller has seen them.
     pub(super) fn ack(&mut self, topic: &Topic, offset: Offset, partition: PartitionId) -> bool {
         let covered = self.highest(partition).max(self.ran_ahead.get(&partition).copied());
         if covered.is_some_and(|covered| covered >= offset) {
@@ -48,7 +48,9 @@ impl Acks {
         true
     }
 
-    /// Notes a record that arrived before the broker had answered every SUBSCRIBE.
+    /// Notes a record that arrived before the broker had answered every SUBSCRIBE. Older records that match a later
+    /// SUBSCRIBE may still be to come. An acknowledgement of this record would cover them too, so they could be
+    /// skipped.
     pub(super) fn ran_ahead(&mut self, offset: Offset, partition: PartitionId) {
         let highest = self.ran_ahead.entry(partition).or_insert(offset);
         *highest = (*highest).max(offset);
@@ -86,8 +88,8 @@ impl Acks {
     }
 
     /// Drops the sent batch of acknowledgements, because the broker refused one of them permanently. The broker's error
-    /// does not say which one. So no acknowledgement of the batch counts as durable until its partition is acknowledged
-    /// again.
+    /// does not say which one. So each of them counts as durable only after a later acknowledgement for its partition
+    /// has succeeded.
     pub(super) fn refused(&mut self) {
         self.on_the_way.clear();
     }

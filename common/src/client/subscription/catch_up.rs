@@ -32,7 +32,8 @@ const HELD_MAX: usize = 65_536;
 const CATCH_UP_RECORDS: u64 = 256;
 
 impl Task {
-    /// Subscribes. After a reconnection it also fetches the missed records, before and after it subscribes.
+    /// Subscribes to the patterns. After a reconnection, also fetches the missed records: most of them before
+    /// subscribing, and the rest afterwards.
     pub(super) async fn begin_live(
         &mut self,
         connection: &mut Connection,

@@ -140,7 +140,7 @@ impl Connection {
                 }
                 (Some(Request::Life), Reply::Broker { .. } | Reply::Partition { .. }) => {}
                 (Some(Request::Headers), Reply::Ok) => drop(self.questions.pop_front()),
-                // An older broker does not know this command and sends no headers.
+                // An older broker does not know the HEADERS command. It then delivers records without their headers.
                 (Some(Request::Headers), Reply::Err(error))
                     if error.code == ErrorCode::BadCommand =>
                 {
@@ -160,8 +160,8 @@ impl Connection {
                     .map(Said::Message)
                     .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
             }
-            // This error refuses an ACK and is not the reply to the PING that follows the ACKs. So the PING stays in
-            // the queue of unanswered requests.
+            // The oldest unanswered request is the PING that follows a batch of ACKs (`Request::Barrier`). This error
+            // is the reply to one of those ACKs, so the PING stays in the queue.
             (Some(Request::Barrier), Reply::Err(error)) => return Ok(Said::AckRefused(error)),
             (Some(Request::Register), Reply::OkPositions(positions)) => Said::Registered(positions),
             (Some(Request::Register), Reply::Err(error)) => Said::RegistrationRefused(error),
@@ -205,8 +205,8 @@ impl Connection {
         };
         match timeout(self.patience, io).await {
             Ok(done) => done.map_err(|error| error.to_string()),
-            // Reading was turned off because the caller is slow to take records. So the timeout is not the broker's
-            // fault.
+            // `reads` is false while the caller is slow to take records. Nothing was read from the socket, so the
+            // timeout is not the broker's fault.
             Err(_) if !reads => Ok(()),
             Err(_) if self.questions.is_empty() => {
                 self.ask(&Command::Cluster, Some(Request::Life));

@@ -34,7 +34,8 @@ use crate::wire::WireError;
 use crate::{Offset, PartitionId, Pattern, Topic};
 
 /// The maximum number of events that wait for the caller. This is enough to keep the caller busy until the next packet
-/// arrives. It is not higher, because each event may be as long as the longest line of the protocol (1 MiB by default).
+/// arrives. The limit is not higher, because each event may be as long as the longest line of the protocol (1 MiB by
+/// default).
 const EVENTS_MAX: usize = 256;
 
 /// An event of a subscription.
@@ -104,8 +105,8 @@ impl Subscription {
     }
 
     /// Acknowledges every record of this partition up to and including `offset`. `topic` is the topic of the record at
-    /// `offset`. The call is cheap: it only queues the acknowledgement, and the task sends the highest one of each
-    /// partition in the background. Does nothing for a consumer that is not persistent.
+    /// `offset`. The call is cheap: it only queues the acknowledgement, and a background task sends the highest
+    /// acknowledgement of each partition. Does nothing for a consumer that is not persistent.
     pub fn ack(&self, topic: &Topic, offset: Offset, partition: PartitionId) {
         if self.persistent && self.shared.acks.lock().ack(topic, offset, partition) {
             self.shared.acked.notify_one();

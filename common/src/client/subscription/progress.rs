@@ -1,11 +1,10 @@
 //! Remembers which records the caller has received, so that no record is skipped or repeated after a
 //! reconnection.
 //!
-//! The two kinds of consumer need different state. After a reconnection, the broker resends all
-//! unacknowledged records to a *persistent* consumer. [`Progress::Persistent`] remembers which of them
-//! were already delivered and drops them. A *live* consumer is sent only new records and fetches those
-//! that were stored while it was disconnected. [`Progress::Live`] knows where to start the fetch and
-//! where fetched and pushed records overlap.
+//! The two kinds of consumer need different state. After a reconnection, the broker resends all unacknowledged records
+//! to a *persistent* consumer. [`Progress::Persistent`] remembers which records were already delivered, and drops
+//! those. A *live* consumer is sent only new records and fetches those that were stored while it was disconnected.
+//! [`Progress::Live`] knows where to start the fetch and where fetched and pushed records overlap.
 //!
 //! A live consumer has one position (`next`) for each pattern and partition. Every matching record below
 //! this offset was either delivered or stored before the subscription began. If several patterns match a
@@ -22,7 +21,7 @@ use crate::{Offset, PartitionId, Pattern};
 /// after a reconnection. The protocol allows this ("at least once").
 const REMEMBERED_MAX: usize = 1 << 20;
 
-/// The records that one consumer has received.
+/// Tracks which records one consumer has received.
 #[derive(Debug)]
 pub(super) enum Progress {
     Persistent(Seen),
@@ -73,7 +72,8 @@ impl Positions {
         Self { patterns: patterns.iter().map(|p| (p.clone(), BTreeMap::new())).collect() }
     }
 
-    /// Adds the partitions that are new. Their positions start at the end of the log.
+    /// Processes the broker's reply to the registration. `ends` holds the end offset of each partition. If a partition
+    /// has no read position yet, reading starts at its end offset.
     pub(super) fn registered(&mut self, ends: &[(PartitionId, Offset)]) {
         for (partition, end) in ends {
             for (_, positions) in &mut self.patterns {
@@ -175,7 +175,8 @@ mod tests {
         positions.registered(&[(P, Offset(10))]);
         assert!(positions.note_pushed(&message("a/x", 10)));
         assert!(!positions.note_pushed(&message("a/x", 10)));
-        // The broker did not push these records, so they are fetched: offset 11 (`b/x`), 12 (`a/x`), 13 (`a/y`).
+        // The client fetches three records that the broker did not push: offset 11 (`b/x`), 12 (`a/x`) and 13 (`a/y`).
+        // It fetches first for pattern 0 (`a/#`), and then for pattern 1 (`+/x`).
         assert!(positions.note_fetched(0, &message("a/x", 12)));
         assert!(positions.note_fetched(0, &message("a/y", 13)));
         positions.fetched_up_to(0, P, Offset(14));

@@ -10,7 +10,8 @@
 //! ```
 //!
 //! The first fetch reads the records that were stored while the subscription was disconnected. The second fetch reads
-//! those that were stored between the first fetch and the SUBSCRIBE. `catch_up` describes why there are two.
+//! those that were stored between the first fetch and the SUBSCRIBE. The module `catch_up` explains why two fetches are
+//! needed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -196,7 +197,8 @@ impl Task {
         Ok(())
     }
 
-    /// Passes pushed records on until the connection breaks or the caller closes the subscription.
+    /// Receives records from the broker and passes them to the caller, until the connection breaks or the caller closes
+    /// the subscription.
     async fn stream(&mut self, connection: &mut Connection) -> Result<bool, String> {
         let mut closing = self.closing.clone();
         let mut is_closing = false;
@@ -217,7 +219,7 @@ impl Task {
             }
             let may_acknowledge = !connection.awaits_barrier() && !is_closing;
             if is_closing {
-                // The caller reads no more events. Only the replies to the last requests matter.
+                // The caller reads no more events. The task now only waits for the replies to its last requests.
                 self.pending.clear();
             }
             self.deliver_what_fits();
@@ -331,7 +333,7 @@ fn hand_on(pending: &mut VecDeque<SubscriptionEvent>, room: mpsc::Permit<'_, Sub
     }
 }
 
-/// Waits for the next line and returns its meaning.
+/// Waits for the broker's next line, and returns it in decoded form.
 pub(super) async fn next_said(connection: &mut Connection) -> Result<Said, String> {
     loop {
         if let Some(said) = connection.next_said()? {

@@ -43,10 +43,10 @@ type MailError = Box<dyn std::error::Error + Send + Sync>;
 /// servers may treat a higher rate as spam.
 const PER_MINUTE: u32 = 20;
 
-/// The timeout for a mail server, as a multiple of the timeout for other delivery services. It covers
-/// the time from connecting until the answer. It is longer because many servers check a mail for spam
-/// and viruses before they answer. If a server accepted a mail only after the timeout, the mail would be
-/// sent twice.
+/// The timeout for a mail server, as a multiple of the timeout for other delivery services. The timeout covers the time
+/// from connecting until the answer. Mail servers get more time, because many check a mail for spam and viruses before
+/// they answer. A timeout that is too short causes duplicates: the server still accepts the mail, but the consumer
+/// sends it again.
 const SLOWER: u32 = 6;
 
 /// The e-mail settings, as given on the command line or in the environment.
@@ -97,9 +97,9 @@ pub enum EmailError {
     /// The value is not a mail address.
     #[error("{variable} holds '{given}', which is not a mail address: write alerts@example.org")]
     Address {
-        /// The name of the variable.
+        /// The name of the environment variable.
         variable: &'static str,
-        /// The value of the variable.
+        /// The value of the environment variable.
         given: String,
     },
     /// The value is not a host name for the greeting (EHLO).
@@ -153,8 +153,8 @@ impl EmailArgs {
 }
 
 impl EmailArgs {
-    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the path of the server's URL contains that
-    /// name, because the mail library (lettre) then reads it from the URL.
+    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the user gave that name as the path of the
+    /// server's URL, because the mail library (lettre) then reads it from there.
     fn hello(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
         if let Some(name) = given(&self.smtp_hello) {
             let name = name.trim().to_owned();
@@ -172,7 +172,8 @@ impl EmailArgs {
     }
 }
 
-/// Returns the first of these names that is a full host name, or an IP address if neither is.
+/// Returns the name by which this client introduces itself to the mail server (EHLO). It is the first fully qualified
+/// host name in `names`, or 127.0.0.1 if there is none.
 fn greeting(names: [&str; 2]) -> ClientId {
     let full = names.into_iter().find(|name| is_full_host_name(name));
     full.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
@@ -270,7 +271,7 @@ fn unsent(error: &lettre::transport::smtp::Error) -> Failure {
     if let Some(reason) = distrusted("the mail server", &cause) {
         Failure::Permanent { reason }
     } else if error.is_client() {
-        // The mail server does not support a feature that the user's settings require.
+        // A client error means that the mail server lacks a feature that the user's settings require.
         Failure::Permanent { reason: format!("the mail server cannot be used: {cause}") }
     } else if error.is_permanent() {
         Failure::Permanent { reason: format!("the mail server refuses the mail: {cause}") }

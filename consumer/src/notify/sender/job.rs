@@ -54,7 +54,7 @@ pub enum Stage {
     Follow {
         /// The delivery service's id of the message.
         sid: String,
-        /// How often the delivery service was already asked for the status.
+        /// The number of times that the delivery service was asked for the message's status.
         asked: usize,
     },
 }
@@ -83,9 +83,9 @@ pub struct Job {
     pub notice: Notice,
     /// The next request to the delivery service.
     pub stage: Stage,
-    /// Whether the delivery service may have the message, although this is not certain.
+    /// Whether an earlier attempt with an unknown result may have handed the message to the delivery service.
     pub maybe_sent: bool,
-    /// Whether the message is sent as a template.
+    /// Whether the message is sent as an approved WhatsApp template instead of as free text.
     pub template: bool,
     /// The earliest time of the next request, in milliseconds of a monotonic clock.
     pub due_ms: u64,
@@ -94,8 +94,8 @@ pub struct Job {
     /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
     /// needed any more.
     pub held_up_ms: Option<u64>,
-    /// The ids of earlier messages that have the same recipient and are about the same alerts. They are sent
-    /// before this message, so that the end of an alert is not reported before its beginning.
+    /// The ids of earlier messages that have the same recipient as this message and are about the same alerts. Those
+    /// messages are sent first, so that the end of an alert is not reported before its beginning.
     pub behind: Vec<u64>,
     ends_ms: u64,
     looks_up: bool,
@@ -146,16 +146,16 @@ impl Job {
         !matches!(self.stage, Stage::Follow { .. })
     }
 
-    /// Returns whether the delivery service certainly has no copy of the message, so that its alerts may still be
-    /// changed.
+    /// Returns whether the delivery service certainly has no copy of the message. Only then may the alerts in the
+    /// message be changed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
         self.stage == Stage::Send && !self.maybe_sent
     }
 
-    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the
-    /// delivery service accepts requests. The result is earlier than `allowed_ms` if the message reaches its
-    /// maximum age first and must be given up.
+    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
+    /// accepts requests. If the message reaches its maximum age before then, it must be given up, so the result is
+    /// earlier than `allowed_ms`.
     #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
@@ -280,8 +280,8 @@ impl Job {
                 }
                 self.follow_later(now_ms, patience)
             }
-            // The delivery service refuses to give the status. It had already accepted the message, so the job
-            // reports the message as delivered.
+            // The delivery service refuses to give the message's status. It had already accepted the message, so the
+            // message counts as delivered, although it is not known to have `arrived`.
             Err(Failure::OutsideWindow { .. } | Failure::Permanent { .. }) => {
                 Step::Delivered { arrived: false }
             }

@@ -11,8 +11,8 @@
 //! Messages about one alert to one recipient are sent in their order.
 //!
 //! While the delivery service accepts nothing, messages wait. A message must describe the current state at the time
-//! when it is sent. So if its alerts change while it waits, the message is changed, or removed if it is no longer
-//! needed.
+//! when it is sent. So if the alerts of a waiting message change, the message is updated. If the message is no longer
+//! needed, it is removed.
 //!
 //! If a delivery service has a problem and does not accept a message for a while, the message is
 //! reported as delayed (held up), so that another channel sends its alerts. The sender keeps trying
@@ -58,14 +58,14 @@ const BURST: u32 = 5;
 pub struct Order {
     /// The message.
     pub notice: Notice,
-    /// Whether an earlier run may have sent the message already.
+    /// Whether an earlier run of the consumer may have sent the message already.
     pub maybe_sent: bool,
 }
 
 /// A report of the sending task about a message.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The delivery service has accepted the message, and can be asked for its status.
+    /// The delivery service has accepted the message, and can now be asked whether it was delivered.
     Accepted {
         /// The id of the message in the consumer's state.
         id: u64,
@@ -76,10 +76,10 @@ pub enum Event {
     HeldUp {
         /// The id of the message in the consumer's state.
         id: u64,
-        /// The reason.
+        /// Why the message cannot be delivered for now.
         reason: String,
     },
-    /// The alerts of the message have changed before it was sent.
+    /// The alerts in a message changed while the message was waiting to be sent.
     Changed {
         /// The id of the message in the consumer's state.
         id: u64,
@@ -93,11 +93,11 @@ pub enum Event {
         /// Whether the message is known to have arrived, and not only to have been accepted.
         arrived: bool,
     },
-    /// The message was given up.
+    /// The message was not delivered, and no further attempt is made.
     Dead {
         /// The id of the message in the consumer's state.
         id: u64,
-        /// The reason.
+        /// Why the message was given up.
         reason: String,
     },
 }
@@ -113,8 +113,8 @@ pub struct Sender {
     limiter: DefaultDirectRateLimiter,
     breaker: Breaker,
     jobs: Vec<Job>,
-    /// The events that wait to be sent to the engine. Each is an [`Event::Changed`], which says that the
-    /// alerts of a message changed before the message was sent.
+    /// The events that wait to be sent to the rule engine. Each is an [`Event::Changed`], which says that the alerts of
+    /// a message changed before the message was sent.
     changed: Vec<Event>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service asked to wait.
     paused_until_ms: u64,
@@ -132,8 +132,8 @@ impl Sender {
         Self { page, ..self }
     }
 
-    /// Creates the task that sends the messages of a consumer. The consumer's name is part of the text that identifies
-    /// each message.
+    /// Creates the task that sends the messages of a consumer. `consumer` is the consumer's id, which becomes part of
+    /// each message's unique name.
     #[must_use]
     pub fn new(consumer: &str, carrier: Carrier, patience: Patience, clock: SharedClock) -> Self {
         let per_minute = NonZeroU32::new(carrier.per_minute()).unwrap_or(NonZeroU32::MIN);
@@ -222,8 +222,8 @@ impl Sender {
     }
 
     /// For each alert of a new message, looks for an older message that contains the same alert and is not sent yet. If
-    /// there is one, the older message is updated, and the alert is removed from the new message. Returns the new
-    /// message with the remaining alerts, or `None` if no alerts remain.
+    /// there is one, the older message gets the alert's new state, and the alert is removed from the new message.
+    /// Returns the new message with the remaining alerts, or `None` if no alerts remain.
     fn update_jobs(&mut self, notice: Notice) -> Option<Notice> {
         let mut left = Vec::new();
         for alert in notice.alerts() {
@@ -257,7 +257,8 @@ impl Sender {
         untold.filter(|other| job.behind.contains(&other.notice.id))
     }
 
-    /// Reports the messages that could not be delivered for a while. Each message is reported only once.
+    /// Sends a `HeldUp` event for each message whose delivery has been failing for some time. Each message is reported
+    /// only once.
     async fn report_held_up(
         &mut self,
         now_ms: u64,

@@ -17,8 +17,8 @@ pub struct Patience {
     /// The number of consecutive failures that opens the circuit breaker. While the breaker is open, no
     /// requests are made.
     pub breaker_failures: u32,
-    /// How long the circuit breaker stays open, so that no requests are made, after `breaker_failures`
-    /// consecutive failures. This time doubles whenever the first request after such a pause fails.
+    /// How long the circuit breaker blocks requests after `breaker_failures` consecutive failures. This time doubles
+    /// whenever the first request after such a pause fails.
     pub breaker_open: Duration,
     /// The maximum time for which the circuit breaker stays open. While the breaker is open, no requests are
     /// made.

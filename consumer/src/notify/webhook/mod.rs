@@ -114,7 +114,7 @@ impl WebhookArgs {
 #[derive(Clone)]
 pub struct Webhook {
     http: reqwest::Client,
-    /// The host of the address, followed by a number if several webhooks have the same host.
+    /// The host in the webhook's URL, followed by a number if several webhooks have the same host.
     name: String,
     url: Url,
     template: Template,
@@ -139,7 +139,7 @@ impl Webhook {
     /// Sends a message.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// A [`Failure`] that says why the message was not delivered.
     pub async fn send(&self, letter: Letter<'_>) -> Result<Found, Failure> {
         let permanent = |reason: String| Failure::Permanent { reason };
         let Body { text, headers } =

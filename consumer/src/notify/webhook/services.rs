@@ -16,7 +16,7 @@ pub struct Service {
     pub name: &'static str,
     /// The template of the body.
     pub template: &'static str,
-    /// The parameters that the address of the service must have after the `?`.
+    /// The query parameters that the webhook's URL must have for this service.
     pub needs: &'static [&'static str],
     /// An example of an address, which is shown if a parameter is missing.
     pub example: &'static str,
@@ -37,22 +37,23 @@ pub const SERVICES: [Service; 9] = [
         needs: &[],
         example: "https://hooks.slack.com/services/T0/B0/X",
     },
-    // A message has at most 2,000 characters. Discord notifies only the people whom `allowed_mentions` names.
+    // A message has at most 2,000 characters. The empty list in `allowed_mentions` keeps a mention in the text, such as
+    // `@everyone`, from notifying anybody.
     Service {
         name: "discord",
         template: r#"{"content": {{ (("**" ~ title|discord ~ "**\n" ~ text|discord)|fit(1700) ~ more)|tojson }}, "allowed_mentions": {"parse": []}}"#,
         needs: &[],
         example: "https://discord.com/api/webhooks/1/X",
     },
-    // The server turns a message of more than 4,096 bytes into an attachment, or refuses it if it accepts no
-    // attachments.
+    // An ntfy server turns a message of more than 4,096 bytes into an attachment. A server without attachments refuses
+    // the message.
     Service {
         name: "ntfy",
         template: r#"{{ text|fit(4096, "bytes") }}"#,
         needs: &[],
         example: "https://ntfy.sh/my-topic",
     },
-    // A message has at most 4,096 characters.
+    // Telegram allows at most 4,096 characters in a message.
     Service {
         name: "telegram",
         template: r#"{"chat_id": {{ url.chat_id|tojson }}, "text": {{ ((title ~ "\n" ~ text)|fit(3800) ~ more)|tojson }}, "link_preview_options": {"is_disabled": true}}"#,

@@ -35,7 +35,7 @@ use crate::notify::letter::Letter;
 use crate::notify::message::{lines, state, title, worst, worst_first};
 use crate::rules::Severity;
 
-/// A template that can be filled in.
+/// A Jinja template for the body of a webhook request.
 #[derive(Debug, Clone)]
 pub struct Template {
     text: String,
@@ -67,7 +67,7 @@ pub enum TemplateError {
     /// The address lacks a parameter that the service needs.
     #[error("the address of a {name} webhook needs {missing}=… after the '?': write {example}")]
     Parameter {
-        /// The service.
+        /// The name of the service that receives the webhook.
         name: &'static str,
         /// The missing parameter.
         missing: &'static str,
@@ -183,7 +183,7 @@ fn ntfy_headers(notice: &Notice, link: Option<&str>) -> Vec<(&'static str, Strin
     headers
 }
 
-/// Returns the names of the services, for the error message about an unknown one.
+/// Returns the names of the services that have a built-in template. The error about an unknown service lists them.
 fn names() -> String {
     SERVICES.each_ref().map(|service| service.name).join(", ")
 }
@@ -215,8 +215,7 @@ mod tests {
         Letter { notice, consumer: "c1", reference: "[c1-7 now]", link: Some(LINK) }
     }
 
-    /// Returns the template of a service, for a webhook whose address has the form that the service
-    /// requires.
+    /// Returns the built-in template of the service `name`, created for that service's example address.
     fn ready(name: &str) -> Template {
         let service = SERVICES.iter().find(|service| service.name == name).expect(name);
         let url = service.example.parse().unwrap_or_else(|_| any());

@@ -55,7 +55,8 @@ pub struct Settings {
     pub from: String,
     /// The recipients, as `whatsapp:+…`.
     pub to: Vec<String>,
-    /// The SID of the template that is used if the recipient has not written for 24 hours.
+    /// Twilio's id (SID) of a message template. WhatsApp requires a template if the recipient has sent no message in
+    /// the last 24 hours.
     pub content_sid: Option<String>,
     /// The base URL of Twilio, without a slash at the end.
     pub base_url: String,

@@ -21,9 +21,9 @@ use crate::notify::sender::Patience;
 pub enum Content {
     /// Free text, which is allowed only within 24 hours of the recipient's last message.
     Body(String),
-    /// An approved template, which is allowed at any time.
+    /// A message template that WhatsApp has approved. It may be sent at any time.
     Template {
-        /// The SID of the template.
+        /// Twilio's id (SID) of the template.
         sid: String,
         /// The variables of the template, as a JSON object.
         variables: String,
@@ -32,7 +32,8 @@ pub enum Content {
 
 /// The Twilio error codes that are handled specially.
 mod code {
-    /// Free text was sent, but the recipient has not written for 24 hours.
+    /// The message is not a template. WhatsApp refuses it, because the recipient has sent no message in the last 24
+    /// hours.
     pub(super) const OUTSIDE_WINDOW: u32 = 63016;
     /// The sender has reached WhatsApp's limit on messages.
     pub(super) const CHANNEL_LIMIT: u32 = 63018;
@@ -199,7 +200,7 @@ fn by_code(code: Option<u32>, reason: String, after: Option<Duration>) -> Failur
     }
 }
 
-/// Returns the result of a message that Twilio accepted.
+/// Interprets the delivery status of a message that Twilio accepted.
 fn fate(message: &MessageJson) -> Result<Found, Failure> {
     let status = message.status.as_deref().unwrap_or_default();
     let failed = matches!(status, "failed" | "undelivered" | "canceled");

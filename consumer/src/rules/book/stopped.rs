@@ -27,8 +27,8 @@ const PART_GONE_AFTER_MS: u64 = 30_000;
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
-    /// Ends the threshold alerts of topics that receive no more samples, if a rule about missing samples is firing for
-    /// their machine or container.
+    /// Ends a topic's threshold alerts if the topic receives no more samples and an alert about missing samples is
+    /// firing for the topic's machine or container.
     pub(super) fn end_silent(
         &mut self,
         now_ms: u64,
@@ -50,8 +50,9 @@ impl Book {
         self.end_thresholds("", is_silent, has_stopped, now_ms, verdicts);
     }
 
-    /// Handles the arrival of a sample of `topic`. Ends the threshold alerts of topics that were measured together with
-    /// `topic` and are no longer measured.
+    /// Handles a sample of `topic`, and ends the threshold alerts of related topics that no longer get samples. The
+    /// related topics are a container's other metrics if `topic` is its `state`, and a machine's file systems if
+    /// `topic` is its `disk`.
     pub fn end_stopped(&mut self, topic: &Topic, now_ms: u64) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         if let Some(begin) = parts(topic) {
@@ -64,8 +65,8 @@ impl Book {
         verdicts
     }
 
-    /// Ends the threshold alerts for which `has_stopped` returns true. A topic is checked only if its name
-    /// starts with `begin` and if `is_meant` returns true for the topic.
+    /// Ends the threshold alerts of topics whose samples have stopped, as decided by `has_stopped`. A topic is checked
+    /// only if its name starts with `begin` and if `is_meant` returns true for the topic.
     fn end_thresholds(
         &mut self,
         begin: &str,

@@ -1,6 +1,5 @@
-//! The stored state of a topic under a rule: whether the rule fires, and since when. Each timestamp in
-//! the state comes from one of two clocks: the clock of the measuring machine (the source), or the
-//! consumer's clock.
+//! The state that is stored for each pair of a rule and a topic: whether the rule fires, and since when. Each timestamp
+//! in the state comes from one of two clocks: the clock of the measuring machine (the source), or the consumer's clock.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,10 +10,10 @@ use super::Reading;
 /// samples. This tolerates one lost sample followed by one late sample.
 const INTERVALS_MISSED: u64 = 3;
 
-/// The maximum gap between two samples, in milliseconds, that does not interrupt a condition. If both
-/// samples are beyond the limit, the value is assumed to be beyond the limit during the whole gap. The
-/// values within a longer gap are unknown. If the rule's duration `for` is longer than this constant,
-/// that duration is the maximum instead. Samples are usually much less than a minute apart.
+/// If two consecutive samples meet a rule's condition and are at most this many milliseconds apart, the condition is
+/// assumed to hold between them too. A longer gap interrupts the condition, because the values within it are unknown.
+/// If the rule's duration `for` is longer than this constant, gaps of up to that duration are allowed. Samples are
+/// usually much less than a minute apart.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.
@@ -44,7 +43,7 @@ pub struct TopicState {
     /// Whether the rule fires for the topic.
     #[serde(flatten)]
     pub phase: Phase,
-    /// Whether the last message to people said that the rule is firing.
+    /// Whether the last notification sent to users said that the rule is firing.
     pub told: bool,
     /// The time of the newest sample, by the clock of the machine that measured it.
     pub sample_ms: u64,
@@ -53,8 +52,8 @@ pub struct TopicState {
     /// The time between two samples of the topic, as the samples themselves say, or 0 if it is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
-    /// The number of samples that have arrived for another topic of the same container or machine since the last sample
-    /// of this topic. It shows whether this topic is still measured.
+    /// The number of samples that have arrived for another topic of the same container or machine since this topic's
+    /// last sample. A high count suggests that this topic is no longer measured.
     #[serde(skip)]
     pub missed: u32,
     /// The value that the rule compared last. This is the value of the newest sample, unless the rule
@@ -69,8 +68,8 @@ pub struct TopicState {
     /// was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ended_ms: u64,
-    /// How long the rule's `clear` condition must hold to end the current alert. This is set only if the
-    /// alert fired soon after the previous alert had ended.
+    /// The minimum time for which the rule's `clear` condition must hold to end the current alert. This is set only if
+    /// the alert fired soon after the previous alert had ended.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub relapse_ms: u64,
     /// Whether a reminder was held back, for example by a mute, and must be sent later.
@@ -85,7 +84,7 @@ pub struct TopicState {
 }
 
 impl TopicState {
-    /// Returns the latest timestamp in this state. Only timestamps that were taken from the consumer's clock count.
+    /// Returns the latest of this state's timestamps that come from the consumer's own clock.
     #[must_use]
     pub fn noted_ms(&self) -> u64 {
         match self.phase {
@@ -131,8 +130,8 @@ impl TopicState {
         let Reading { at_ms, waited, .. } = reading;
         let unbroken_ms = self.unbroken_ms(measured.for_ms.max(measured.clear_for_ms));
         let was_set_back = at_ms < self.sample_ms;
-        // Delayed samples arrive in quick succession although they were measured far apart. So for these samples, a
-        // jump in the timestamps does not mean that the clock was set forward.
+        // Delayed samples (`waited`) arrive in quick succession although they were measured far apart. So for these
+        // samples, a jump in the timestamps does not mean that the clock was set forward.
         let was_set_forward = !waited
             && at_ms.saturating_sub(self.sample_ms) > unbroken_ms
             && elapsed_ms <= unbroken_ms;
@@ -145,8 +144,9 @@ impl TopicState {
         gap_ms
     }
 
-    /// Returns the maximum gap between two samples that does not interrupt a condition. If both samples meet the
-    /// condition, it counts as true during such a gap. `run_ms` is how long the rule requires the condition to hold.
+    /// Returns the longest gap between two samples that does not interrupt a rule's condition. If both samples meet the
+    /// condition, it counts as true during a gap of up to this length. `run_ms` is how long the rule requires the
+    /// condition to hold.
     pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }

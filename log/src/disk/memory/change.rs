@@ -1,4 +1,5 @@
-//! The changes that a process sees but that are not yet durable, and how much of them survives a crash.
+//! Changes to the in-memory disk that are visible but not yet durable. Decides which parts of them survive a simulated
+//! crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ pub(super) struct FileState {
     pub now: Vec<u8>,
     pub durable: Vec<u8>,
     pub pending: Vec<Change>,
-    /// The number of changes to the file that are no longer pending.
+    /// The number of earlier changes to the file, which were already removed from `pending`.
     pub settled: usize,
 }
 
@@ -24,7 +25,7 @@ pub(super) enum Change {
     Size(usize),
 }
 
-/// A change to the names of files.
+/// A change to a folder's entries: a path is assigned to a file, or is removed.
 #[derive(Clone)]
 pub(super) enum NameChange {
     Set(PathBuf, u64),

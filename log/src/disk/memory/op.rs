@@ -1,8 +1,8 @@
-//! The trace of a disk in memory: the operations that changed it.
+//! The operations that change the in-memory disk. The disk records them in a list, its trace.
 
 use std::fmt;
 
-/// An operation that changed the disk, as the trace shows it.
+/// An operation that changed the in-memory disk. The disk's trace is a list of these.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskOp {
     /// A file was created, or emptied.
@@ -39,7 +39,7 @@ impl fmt::Display for DiskOp {
 }
 
 impl DiskOp {
-    /// Returns the word that names this kind of operation when a fault is set.
+    /// Returns the name of this kind of operation, such as `create`. Tests use it to choose which operations fail.
     pub(super) const fn kind(&self) -> &'static str {
         match self {
             Self::Create(_) => "create",

@@ -12,7 +12,7 @@ fn at(seconds: u64) -> Moment {
     Moment { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
 }
 
-/// Returns a machine with the files of one container.
+/// Returns fake `/proc` and `/sys` files for a machine that runs one container.
 fn machine() -> Tree {
     let tree = Tree::new(&[
         ("/proc/meminfo", "MemTotal:  1048576 kB\nMemAvailable:  786432 kB\n"),
@@ -74,8 +74,8 @@ impl Scene {
         Containers::new(&watch, Hierarchies::find(tree.root()), 1_000_000)
     }
 
-    /// Simulates a restart of the producer: replaces `containers` by a new instance, which reads the
-    /// folder of the old instance.
+    /// Simulates a restart of the producer: replaces `containers` by a new instance, which reads the state that the old
+    /// instance saved in `folder`.
     fn restart(&mut self) {
         self.containers = Self::containers(&self.tree, &self.filter, &self.folder);
     }
@@ -185,7 +185,7 @@ fn whether_an_end_was_asked_for_is_known_when_the_engine_has_forgotten_it() {
         scene.take(News::Lost("it does not answer".to_owned()));
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
-        // The machine was restarted too.
+        // Now the whole machine is restarted, and not only the container engine.
         scene.restart();
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
@@ -217,9 +217,9 @@ fn an_end_that_is_seen_before_its_event_is_judged_when_that_comes() {
     }
 }
 
-/// If Podman restarts a container at once, it does not report a kill for lack of memory, and the
-/// files that would show the kill are gone. The producer then assumes such a kill if the container
-/// was close to its memory limit and the kernel has killed a process on this machine.
+/// If Podman restarts a container at once, it does not report an OOM kill, and the cgroup files that would show the
+/// kill are gone. The producer then assumes an OOM kill if the container was close to its memory limit and the kernel
+/// has killed a process on this machine.
 #[test]
 fn one_that_was_nearly_full_when_the_kernel_killed_somebody_was_killed_for_memory() {
     for (bytes, kills, told_of) in [(900, 8, 1), (900, 7, 0), (500, 8, 0)] {
@@ -419,8 +419,8 @@ fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
 fn a_restart_by_the_engine_is_told_in_place_of_a_start() {
     let mut scene = Scene::new(Filter::default());
     scene.seen(running(ID, "web"), None);
-    // The restart is so fast that the container is running again by the time the producer asks the container
-    // engine about its end.
+    // The restart is so fast that the container is running again by the time the producer asks the container engine why
+    // the container stopped.
     let told = scene.seen(restarted(1), Some(Action::Die(Some(1))));
     assert_eq!(events(&told), ["die"]);
     assert_eq!(told[0].1["exit_code"], 1);
@@ -442,7 +442,7 @@ fn what_was_missed_is_told_once_from_the_difference() {
     scene.seen(running(ID, "web"), None);
     scene.tick();
     assert_eq!(events(&scene.seen(ended(3), None)), ["die"]);
-    // The container engine's own event arrives late.
+    // The container engine's `die` event arrives after the producer has already reported the exit.
     let late = Happening { action: Action::Die(Some(3)), ts_ms: 900 };
     assert_eq!(events(&scene.take(News::Seen(Box::new(ended(3)), Some(late)))), [""; 0]);
     scene.tick();
@@ -549,7 +549,7 @@ fn one_without_files_is_measured_by_the_engine() {
             "online_cpus": 4}});
         Box::new(serde_json::from_value(stats).expect("stats"))
     };
-    // The container engine is on another machine, and the files of this machine cannot be read.
+    // The container engine is on another machine, and the local `/proc/stat` cannot be read.
     scene.tree.remove("/proc/stat");
     scene.containers.tick(at(1), &mut scene.lines);
     let told = scene.told();
@@ -569,7 +569,8 @@ fn no_more_than_so_many_are_watched() {
         scene.seen(details, None);
     }
     assert_eq!(scene.containers.count(), CONTAINERS_MAX);
-    // A container that has ended and was not removed does not displace a running one.
+    // The limit is reached, but none of the watched containers is running. One of them must make room for a running
+    // container.
     let told = scene.seen(running(ID, "web"), None);
     assert!(topics(&told).contains(&"info/docker/p/web"), "{told:?}");
     assert_eq!(scene.containers.count(), CONTAINERS_MAX);
@@ -595,7 +596,8 @@ fn what_somebody_asked_for_is_no_failure_and_the_next_crash_is_one() {
     assert_eq!(happened(&mut scene, Action::Kill(Some(9))), []);
     let mut told = scene.seen(ended(137), Some(Action::Die(Some(137))));
     told.extend(scene.seen(ended(137), Some(Action::Stop)));
-    // The container engine is asked again, and no longer knows that the end was requested.
+    // The producer inspects the container again. The engine's answer does not show that the container was stopped on
+    // purpose, so the producer must remember that from the earlier events.
     told.extend(scene.seen(ended(137), None));
     told.extend(scene.tick());
     assert_eq!(failed(&told), (0.into(), 0.into()));
@@ -649,7 +651,7 @@ fn networks_of(scene: &mut Scene, names: [&str; 3]) -> [(Json, bool); 3] {
 fn a_network_is_of_the_container_that_made_it_whatever_was_asked_for() {
     let mut scene = Scene::new(Filter::default());
     let dev = " eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
-    // Two network name spaces: that of the machine, and another one.
+    // Two network namespaces: process 1 is in the machine's, and process 5 is in a separate one.
     scene.tree.put("/proc/1/net/dev", dev);
     scene.tree.put("/proc/5/net/dev", dev);
     let mut put = |name: &str, pid: i32, network_mode: &str, space: i32| {
@@ -674,7 +676,7 @@ fn a_network_is_of_the_container_that_made_it_whatever_was_asked_for() {
         networks_of(&mut scene, ["db", "app", "far"]),
         [(Json::Null, true), of_db, ("host".into(), false)]
     );
-    // After `db` is removed, `app` is the owner of their common network.
+    // `app` shares the network of `db`. After `db` is removed, the network's traffic is counted for `app`.
     let destroyed = Happening { action: Action::Destroy, ts_ms: 1500 };
     scene.take(News::Happened("db".repeat(8), destroyed));
     assert_eq!(networks_of(&mut scene, ["app", "far", "db"])[0], (Json::Null, true));

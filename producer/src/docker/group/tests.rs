@@ -79,8 +79,8 @@ fn v2_groups_are_found_wherever_engines_put_them() {
         // Control groups below the container's group belong to the container too. Examples are the
         // groups of a systemd that runs in the container, and Podman's group `container`.
         check(read(&v2(&group, &format!("0::/{group}/init.scope\n")), ID, 77), pressure);
-        // If the producer runs in a name space of its own, the path is relative to another root.
-        // The producer then searches for a control group whose name contains the container's id.
+        // If the producer runs in its own cgroup namespace, the container's path is relative to the root of that
+        // namespace. The producer then searches for a control group whose name contains the container's id.
         let level = group.rsplit('/').next().expect("a level");
         check(read(&v2(&group, &format!("0::/../../{level}\n")), ID, 77), pressure);
     }
@@ -88,8 +88,8 @@ fn v2_groups_are_found_wherever_engines_put_them() {
 
 #[test]
 fn podmans_monitor_is_not_the_container() {
-    // The group of Podman's monitor process is nearer to the top, so a search for the id finds it
-    // first.
+    // The control group of Podman's monitor process also has the container's id in its name. It is nearer to the root
+    // than the container's group, so a search for the id finds it first.
     let group = format!("machine.slice/pod.slice/libpod-{ID}.scope");
     let tree = v2(&group, &format!("0::/../libpod-{ID}.scope\n"));
     tree.put(&format!("/sys/fs/cgroup/machine.slice/libpod-conmon-{ID}.scope/memory.current"), "9");

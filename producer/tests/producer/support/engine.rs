@@ -109,7 +109,7 @@ impl FakeEngine {
         list.expect("a list").retain(|one| one["Id"] != id);
     }
 
-    /// Remembers events, and sends them to each client that listens from now on.
+    /// Sets the past events. The fake engine sends them to each client that opens the event stream after this call.
     pub fn replay(&self, events: &[&Value]) {
         self.shared.memory().remembered = events.iter().map(|event| chunk(event)).collect();
     }

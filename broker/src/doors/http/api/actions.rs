@@ -84,8 +84,8 @@ impl Action {
         }
     }
 
-    /// Checks the fields of an alert rule for mistakes that a user can make in a form. Without this check, the
-    /// user would not see the mistakes, because consumers only log them, as they do for a rules file.
+    /// Checks the fields of an alert rule for mistakes that a user can make in a form. Without this check, the user
+    /// would not see the mistakes, because consumers only write them to their logs.
     fn check_rule(&self) -> Result<(), Problem> {
         let Self { action, rule, fire, r#for, severity, .. } = self;
         let Some(fire) = fire else {

@@ -1,7 +1,7 @@
 //! `POST /api/forget`: hides a machine or a consumer that was permanently removed, and ends its alerts.
 //!
-//! The request is stored as a record, which is valid until the machine or consumer sends data again. `aklight forget`
-//! stores the same record.
+//! The request is stored as a record. It stays in effect until the machine or consumer sends data again. `aklight
+//! forget` stores the same record.
 
 use aklight_common::Pattern;
 use aklight_common::wire::command::check_client_id;
@@ -57,8 +57,9 @@ pub(super) async fn answer(
             Err(error) => return Err(error.into()),
         }
     }
-    // Readers must get the new record after all earlier records of this machine or consumer. So it is written
-    // to the partition that holds the newest of those records.
+    // The new record (`word`) says that the machine or consumer is gone, so readers must get it after that sender's
+    // earlier records, which match `own`. Records are ordered only within a partition, so `write_after` uses the
+    // partition of the newest of them.
     let own = Pattern::new(&own).map_err(|error| Problem::nonsense(error.to_string()))?;
     store.write_after(&own, &topic, key.as_bytes(), word.to_string().as_bytes()).await?;
     Ok(Json(json!({ "done": format!("forgotten: {name}") })).into_response())

@@ -22,8 +22,7 @@ const SPAN_MS: u64 = 5 * 60_000;
 const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 
-/// The maximum number of time series in a reply. A reply has one series for each combination of topic and
-/// field. The same limit applies to the number of fields in a request.
+/// The maximum number of time series in a reply. A reply has one series for each combination of topic and field.
 const LINES_MAX: usize = 2000;
 const FIELDS_MAX: usize = 16;
 

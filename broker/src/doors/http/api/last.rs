@@ -69,8 +69,8 @@ pub(super) async fn answer(
         let mut all = store.newest(&patterns);
         let is_left = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         all.retain(|newest| newest.time_us >= from_us && is_left(&newest.topic));
-        // The most recent records come first. If the reply cannot hold all records, it therefore omits unused
-        // topics and keeps active ones.
+        // The records are sorted newest first. So if the reply cannot hold them all, it omits the topics that have been
+        // idle for longest.
         all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
         let limit = limit.unwrap_or(usize::MAX);
         let (mut by_name, mut bytes) = (BTreeMap::new(), 0);

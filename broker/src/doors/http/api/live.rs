@@ -154,7 +154,8 @@ impl Streaming {
         if listing.is_empty() {
             return None;
         }
-        // The JSON of the records is UTF-8 and has no line breaks.
+        // The records' JSON is valid UTF-8, so the conversion loses nothing. It has no line breaks, so it fits on one
+        // `data` line of the event.
         let list = String::from_utf8_lossy(&listing.into_list()).into_owned();
         Some(Event::default().event("records").data(list))
     }

@@ -96,7 +96,8 @@ impl Api {
         store.before_reading(None).await;
         let turn = self.questions.clone().acquire_owned().await;
         let reading = tokio::task::spawn_blocking(move || {
-            // The permit is held until the read is done, even if the client no longer waits for the reply.
+            // `turn` is a semaphore permit that limits concurrent reads. It is held until the read is done, even if the
+            // client no longer waits for the reply.
             let _turn = turn;
             read(&store)
         });

@@ -33,7 +33,7 @@ pub(super) async fn answer(
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
 }
 
-/// Returns the sample in a body. If it has no time, `now_ms` is added.
+/// Parses a request body as a sample. If the sample has no timestamp, it gets `now_ms`.
 fn sample(body: &[u8], now_ms: u64) -> Option<Value> {
     let mut sample = match serde_json::from_slice(body.trim_ascii()).ok()? {
         Value::Number(number) => json!({ "value": number }),

@@ -8,11 +8,10 @@
 //! from the end backwards. Each piece is four times as long as the one before. The search stops when there
 //! are enough records, or the whole time range was read.
 //!
-//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece,
-//! the newest records of that piece are missing, and the reply contains `"whole": false`. Normally the
-//! incomplete piece is then left out of the reply, and the next request reads it again. The exception is
-//! when no records were found in the newer pieces. In that case the reply contains the records that were
-//! read from the incomplete piece.
+//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece, the newest
+//! records of that piece are missing, and the reply contains `"whole": false`. Normally the incomplete piece is then
+//! left out of the reply, and the next request reads it again. But if the newer pieces held no matching records, the
+//! reply contains the records that were read from the incomplete piece.
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
@@ -25,7 +24,7 @@ use super::shown::{Listing, put_record};
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
 use crate::doors::http::problem::Problem;
 
-/// The maximum number of records in a reply, and the default for requests without `limit`.
+/// The maximum number of records in a reply. A request without `limit` gets at most `LIMIT_DEFAULT` records.
 const LIMIT_MAX: usize = 1000;
 const LIMIT_DEFAULT: usize = 100;
 
@@ -98,8 +97,8 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     let limit = question.limit.unwrap_or(LIMIT_DEFAULT);
     let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX);
     let (mut end, mut length) = (to, PIECE_US);
-    // The records that were found, the newest first. Each is paired with its position, which orders records
-    // from different partitions by time.
+    // The records that were found, the newest first. Each is paired with its sort key (time, partition and offset), so
+    // that records from different partitions can be ordered.
     let mut found: Vec<(RecordPosition, Vec<u8>)> = Vec::new();
     let mut whole = true;
     while end > from && found.len() < limit && whole {

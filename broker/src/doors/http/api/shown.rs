@@ -61,8 +61,8 @@ impl Listing {
         [b"[".as_slice(), &self.bytes, b"]"].concat()
     }
 
-    /// Returns a complete reply. `now` is this broker's time in milliseconds. `left_out` is the number of records that
-    /// do not fit into the reply.
+    /// Returns the complete JSON reply. Its field `now` is this broker's time in milliseconds. Its field `left_out` is
+    /// the number of records that do not fit into the reply.
     pub(super) fn into_answer(self, now_ms: u64) -> Vec<u8> {
         let head = format!("{{\"now\":{now_ms},\"left_out\":{},\"records\":", self.left_out);
         [head.as_bytes(), &self.into_list(), b"}"].concat()

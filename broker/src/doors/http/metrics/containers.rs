@@ -40,15 +40,15 @@ struct Container {
 /// The name of a producer and the name of a container, as they are written in the topic.
 type Name = (String, String);
 
-/// Returns the values of all containers as text.
+/// Returns the newest metrics of all containers in the Prometheus text format.
 pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreError> {
     let now_us = store.now_us();
     let find = |pattern| {
         let pattern = Pattern::new(pattern).into_iter().collect::<Vec<_>>();
         store.newest(&pattern)
     };
-    // A topic exists as long as the log holds any of its records. So the result includes topics of containers
-    // that were removed days ago. Their newest records are old and need not be read.
+    // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
+    // removed days ago. Topics whose newest record is older than `UNREAD_US` are therefore skipped.
     let mut wanted = find("metrics/docker/+/+/+");
     wanted.retain(|sample| sample.time_us + UNREAD_US > now_us);
     let there: BTreeSet<_> = wanted.iter().filter_map(|sample| name_of(&sample.topic)).collect();
@@ -142,7 +142,7 @@ impl Container {
         self.number("state", "value") == Some(1.0)
     }
 
-    /// Returns when the container was started, in seconds.
+    /// Returns when the container was started, in seconds since the Unix epoch.
     fn started(&self) -> Option<f64> {
         self.info["started"].as_f64().filter(|ms| *ms > 0.0).map(|ms| ms / 1000.0)
     }
@@ -313,7 +313,8 @@ const CADVISOR_QUOTA: Family =
 const CADVISOR_PERIOD: Family =
     ("container_spec_cpu_period", Kind::Gauge, "CPU period of the container.");
 
-/// The counters whose value is a field of a sample, without any conversion.
+/// The cAdvisor-style counters whose value is taken unchanged from a sample. Each entry holds the counter, the name of
+/// the AKLight metric, and the field of the sample.
 const CADVISOR_COUNTERS: [(Family, &str, &str); 8] = [
     (
         (

@@ -1,8 +1,8 @@
 //! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every
 //! container in its log (`containers`).
 //!
-//! Every broker has copies of all records, so all brokers report the same container values. It is enough to
-//! scrape one broker, or to keep the container values of only one broker.
+//! Every broker has copies of all records, so all brokers report the same container values. So a scraper needs the
+//! container values of only one broker.
 //!
 //! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
@@ -116,7 +116,8 @@ async fn answer(State(metrics): State<Metrics>, visitor: Result<Visitor, Problem
     let names = metrics.names;
     let turn = metrics.reading.clone().acquire_owned().await;
     let reading = tokio::task::spawn_blocking(move || {
-        // The permit is held until the read is done, even if the client no longer waits for the reply.
+        // `turn` is a semaphore permit that limits concurrent reads. It is held until the read is done, even if the
+        // client no longer waits for the reply.
         let _turn = turn;
         containers::text(&store, names)
     });
