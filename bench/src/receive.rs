@@ -16,8 +16,8 @@ pub struct Receiver {
     feed: Box<dyn Feed>,
     /// The number of received records.
     pub records: u64,
-    /// The wrapping sum of the serial numbers with which the received payloads begin. The sum shows whether each record
-    /// arrived exactly once, so the numbers themselves need not be stored.
+    /// A checksum that shows whether each record arrived exactly once. Each payload begins with a serial number, and
+    /// this is the wrapping sum of the numbers received.
     pub sum: u64,
 }
 

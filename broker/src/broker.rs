@@ -268,9 +268,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Returns a warning if other machines can connect to the broker, which is unsafe because there is no login. If only
-/// this machine can connect, returns a warning only if the advertised address is not local. `all` holds the addresses
-/// that the broker listens on, with the address for clients first.
+/// Returns a warning in two cases: other machines can connect although there is no login, or the broker advertises a
+/// non-local address although it listens only on loopback. `all` holds the listening addresses, with the one for
+/// clients first.
 fn reach(all: &[Option<SocketAddr>], advertised: Option<&str>) -> Option<String> {
     let all = all.iter().flatten();
     let open = all.clone().filter(|address| !is_loopback(address.ip()));

@@ -14,8 +14,8 @@ use std::time::Duration;
 /// How often the number of ended connections is checked.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// The broker periodically returns unused memory to the system. It postpones this if at least `CROWD` connections have
-/// ended since the previous periodic check.
+/// If at least this many connections end within one interval (`EVERY`), the broker postpones returning unused memory to
+/// the system. Returning memory is slow while many connections are opened and closed.
 const CROWD: u64 = 256;
 
 /// The number of connections of all kinds that have ended.

@@ -42,9 +42,8 @@ const WAIT_STEP: Duration = Duration::from_millis(100);
 /// search takes a few microseconds and many connections may arrive at once.
 const REFUSED_FOR_US: u64 = 10_000;
 
-/// An idle connection may be closed to make room for a new one. Before a producer's connection is closed, it must be
-/// idle `PRODUCER_PATIENCE` times as long as any other kind of connection. The producer then loses no records, but it
-/// has to connect again.
+/// A connection that has been idle for some time may be closed to make room for a new one. For a producer, that time is
+/// multiplied by this factor. A disconnected producer loses no records, but has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
@@ -137,8 +136,8 @@ impl Places {
     }
 }
 
-/// Chooses a connection to close in favour of a new one from the address `from`. Returns the id of the least useful
-/// connection of the address that has the most connections. Returns `None` unless that address has at least two
+/// Chooses a connection to close in favour of a new one from the address `from`. Finds the address with the most
+/// connections, and returns the id of its least useful one. Returns `None` unless that address has at least two
 /// connections more than `from`.
 fn of_the_largest(seats: &HashMap<u64, Arc<Seat>>, from: IpAddr) -> Option<u64> {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
@@ -235,8 +234,8 @@ impl Place {
         self.seat.produces.store(true, Ordering::Relaxed);
     }
 
-    /// Sets which side is waiting. `true`, the initial state, means that the client waits for the broker.
-    /// `false` means that the broker waits for the client.
+    /// Sets whether the broker is working for the client (`true`, the initial state) or waiting for the client
+    /// (`false`).
     pub fn serve(&self, is_served: bool) {
         self.seat.is_served.store(is_served, Ordering::Relaxed);
     }

@@ -193,8 +193,8 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
         let pattern = "m/#".parse().expect("a pattern");
         client.first_since(&pattern, partition, now - 1_000_000, time_of).await.expect("found")
     });
-    // The record at offset 3000 has the requested timestamp. The search may stop a little earlier, at a sample from the
-    // machine whose clock is a day ahead.
+    // The record at offset 3000 has the requested timestamp. The search may return a slightly lower offset, because
+    // some earlier samples come from a machine whose clock is a day ahead.
     assert!((2985..=3000).contains(&found.0), "{found}");
     broker.end();
 }

@@ -42,9 +42,9 @@ impl Told {
     }
 }
 
-/// Sends numbered records, without waiting for each answer, until the test ends. When a connection
-/// breaks, some records may be unanswered. With `once`, they are sent again with the same numbers.
-/// Without `once`, they are not sent again, because they may already be stored.
+/// Sends numbered records, without waiting for each answer, until the test ends. When a connection breaks, some records
+/// may be unanswered. If `once` is true, the broker drops duplicates (PRODUCE_ONCE), so these records are sent again.
+/// Otherwise they are not, because they may already be stored.
 fn produce(stage: &Stage, told: &Told, name: &str, once: bool) {
     let mut next = 1;
     let mut first_unanswered = 1;

@@ -614,9 +614,8 @@ fn an_acknowledgement_does_not_pass_what_another_pattern_is_still_owed() {
     broker.kill();
     let broker = BrokerProcess::start(folder.path());
     let positions = broker.connect().ask("REGISTER_CONSUMER|c|1");
-    // The ACK must not skip the older records of topic `b`. Either these records were pushed to the consumer before the
-    // broker read the ACK (`sent` counts them), or the stored position is still 0 (`owed`), so that the consumer gets
-    // them later.
+    // The ACK for topic `a` must not make the consumer miss the older records of topic `b`. Either it has already
+    // received them (`sent`), or its stored position is still 0 and it will receive them later (`owed`).
     let owed = positions.contains(&format!("{p}:0"));
     assert!(owed || sent >= 499, "{sent} sent, {positions}");
 }

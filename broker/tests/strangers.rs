@@ -79,8 +79,8 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
 /// connection while a request of that connection waits. It must still answer a new client's health check soon.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
-    /// The time limit for an answer. When too many requests are in progress, the broker lets further ones wait, up to a
-    /// timeout. This limit is shorter than that timeout.
+    /// The time limit for the health check. It is shorter than the broker's timeout for queued requests, so the health
+    /// check cannot pass by waiting for that timeout.
     const SOON: Duration = Duration::from_secs(8);
     let (_folder, broker) = started_with(&[]);
     let mut nc = broker.connect();

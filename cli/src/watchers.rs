@@ -47,8 +47,8 @@ impl Watcher {
         Some(Self { id, works, forgotten, record, offset: message.offset })
     }
 
-    /// Recomputes whether the consumer is working, from the arrival time of its status record instead of the record's
-    /// timestamp. `lately` says whether such a record has arrived recently, by the caller's clock.
+    /// Updates whether the consumer counts as working. `lately` says whether a status record from the consumer arrived
+    /// recently, by the caller's clock. The record's own timestamp, which comes from the consumer's clock, is ignored.
     pub fn heard(self, lately: bool) -> Self {
         let works = lately && self.record["state"] == "working";
         Self { works, ..self }

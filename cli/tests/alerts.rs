@@ -283,8 +283,8 @@ match = "metrics/docker/+/cpu"
 absent = "1s"
 "#;
 
-/// The rule for silent machines expects samples more often than this test's producer sends them. The
-/// test kills the producer, runs `aklight forget` for its machine, and then starts the producer again.
+/// The test kills a producer, runs `aklight forget` for its machine, and then starts the producer again. The rule
+/// `silent` must not fire while the producer runs, although the samples are further apart than the rule's time limit.
 #[test]
 fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     let scene = Scene::open();
@@ -330,9 +330,8 @@ fn a_forgotten_machine_is_back_whatever_the_key_of_its_samples() {
     std::fs::write(scene.path("rules.toml"), GOING).expect("written");
     let mut consumer = Running::start(scene.consumer());
     scene.until_registered(&mut consumer);
-    // All samples have the key `k`, and `aklight forget` must write its record to their partition. Using the machine's
-    // name as the key would be a bug. The test has several machines, so that at least one name maps to a different
-    // partition than `k` and reveals that bug.
+    // `aklight forget` must write its record to the partition that holds the samples (key `k`). If it wrongly used the
+    // machine's name as the key, at least one of these six names would select another partition.
     let machines = ["a", "b", "c", "d", "e", "f"];
     let send = |value: &str| {
         for machine in machines {

@@ -43,11 +43,10 @@ const SPELLS_PRODUCER: u8 = 4;
 const BEGINS_PART: u8 = 8;
 const HAS_EXTRAS: u8 = 16;
 
-/// The body of a large batch is divided into parts. Each part except the last has at least this many bytes. Scanning a
-/// part of this size costs little more than one read from the disk. Each part repeats the topic names and producer ids
-/// that it uses. The repetition makes a body at most a tenth longer, unless the names are very long. In the worst case,
-/// the records cycle through sixty names of the maximum length. These names alone fill a part, so every record contains
-/// its name in full, and no space is saved by referring to names by number.
+/// A large batch is divided into parts that can be decoded separately. Each part except the last has at least this many
+/// bytes. Scanning that much costs little more than one disk read. Smaller parts would waste space, because each part
+/// repeats the topic names and producer ids that it uses. At this size, the repetition adds at most a tenth, unless the
+/// names are very long.
 pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
@@ -106,8 +105,8 @@ pub struct BodyBuilder {
     last_time_us: u64,
 }
 
-/// To save space, a record can refer to a topic name of an earlier record by a small number (an ordinal). In each part
-/// of a batch's body, at most this many names get an ordinal. Further names are written in full each time. The same
+/// The maximum number of topic names that get an ordinal: a small number that later records store in place of the name.
+/// Further names are written in full each time. The count restarts after about `PART_BYTES` of a batch's body. The same
 /// limit applies to producer ids.
 const NAMES_MAX: usize = 64;
 
@@ -303,9 +302,9 @@ struct Names {
     table: Vec<Entry>,
 }
 
-/// An entry in the hash table of the names (topics and producer ids) that a batch already contains. `mark` is one byte
-/// of the name's hash, which is enough to tell nearly all names apart. `ordinal` is one more than the number by which
-/// records refer to the name, or 0 if the entry is free.
+/// A hash table entry for a name (a topic or a producer id) that the batch already contains. `mark` is one byte of the
+/// name's hash, which is enough to tell nearly all names apart. `ordinal` is the name's index in `Names::places` plus
+/// one, or 0 if the entry is free.
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     mark: u8,

@@ -165,9 +165,9 @@ impl<T> TopicNode<T> {
         taken
     }
 
-    /// Visits the matching topics at and below this node. `name` is the path to this node. If the walk stops early,
-    /// `name` becomes the path to the node where it stopped. `from` is the path from this node to the node where an
-    /// earlier walk stopped.
+    /// Visits the matching topics at and below this node. `name` holds the path to this node. A walk may stop early,
+    /// and then leaves the path of the stopping point in `name`. To resume there, pass that path as `from`, relative to
+    /// this node.
     fn matching<'a>(
         &'a self,
         pattern: &[&str],
@@ -218,8 +218,8 @@ impl<T> TopicNode<T> {
         ControlFlow::Continue(())
     }
 
-    /// Calls `visit` for this node's topic, but only if `from` is empty. A non-empty `from` is the path below this node
-    /// at which an interrupted search resumes. That search has already visited this node.
+    /// Calls `visit` for this node's topic, unless the search has visited it before. That is the case if `from` is not
+    /// empty, which means that an interrupted search is resuming below this node.
     fn show<'a>(&'a self, from: &[&str], name: &str, walk: &mut Walk<'_, 'a, T>) {
         if let Some(value) = self.value.as_ref().filter(|_| from.is_empty()) {
             (walk.visit)(name, value);

@@ -232,8 +232,8 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         }
         broker.hang_up(false);
         got.extend(payloads(&mut subscription, 20).await);
-        // Every second round acknowledges partition 0, up to the round's first record in that
-        // partition. The records of partition 1 are never acknowledged.
+        // In every other round, the test acknowledges the first record that this round added to partition 0. The
+        // records of partition 1 are never acknowledged.
         if round % 2 == 1 {
             subscription.ack(&topic, Offset(10 * round), PartitionId(0));
         }

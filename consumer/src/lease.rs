@@ -82,8 +82,8 @@ pub enum LeaseError {
     Late,
 }
 
-/// A lease, stored as a record. Of several consumers with the same name, the one that holds the lease is the active
-/// consumer for some seconds.
+/// A lease that is stored as a record and is valid for a few seconds. If several consumers have the same name, only the
+/// holder of the lease is active.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Turn {
     offset: Offset,
@@ -171,7 +171,7 @@ impl Lease {
     /// Makes this consumer the active one or keeps it active, unless another consumer of the same name is active.
     ///
     /// # Errors
-    /// [`LeaseError`]: nothing changed, as far as is known.
+    /// Returns a [`LeaseError`] if the attempt fails. As far as this consumer knows, the lease is then unchanged.
     pub async fn step(&mut self) -> Result<Step, LeaseError> {
         self.timed(false).await
     }
@@ -224,8 +224,8 @@ impl Lease {
             self.seen = Some((stored, self.clock.monotonic_ms()));
             return Ok(Step::Others);
         }
-        // If the attempts differ, `stored` is an older lease record of this consumer with the same sequence number.
-        // This attempt then fails, because another consumer may have become active since that record was stored.
+        // The broker may return the lease record of an earlier attempt that used the same sequence number. That old
+        // record does not renew the lease, because another consumer may have taken over since.
         if stored.attempt != attempt {
             return Err(LeaseError::Behind);
         }
@@ -241,9 +241,8 @@ impl Lease {
     async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
         let partitions = client.cluster().await?.partitions;
         let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // The sequence number comes from the start offset of `own`, the partition that holds the lease records. Another
-        // partition may start at a much higher offset. After so high a sequence number, the broker would refuse lease
-        // records with normal numbers as too old.
+        // Use the start offset of the partition that holds the lease records (`own`). Another partition's offset could
+        // give a far higher sequence number, and the broker would then refuse later, lower numbers as too old.
         let own = Partitioner::new(count).route(self.topic.as_bytes());
         let own = partitions.iter().find(|partition| partition.id == own);
         Ok(own.map_or(0, |partition| partition.start.0) + 1)
@@ -279,8 +278,8 @@ impl Lease {
         let producer = kept.unwrap_or_else(open);
         let sent = producer.send(&self.topic, self.topic.as_bytes(), payload.as_bytes()).await;
         let stored = sent.map_err(LeaseError::Refused)?;
-        // The producer is kept for reuse only after the broker has answered. Otherwise it could send an unanswered
-        // lease record again later, when this consumer no longer expects the record to be stored.
+        // `producer` is saved for reuse only here, after the send has succeeded. After a failure or a timeout it is
+        // dropped, so that it cannot resend an outdated lease record later.
         self.producer = Some(producer);
         self.read(client, stored.partition, stored.offset).await
     }

@@ -182,8 +182,8 @@ pub async fn send_again(
     clock: SharedClock,
 ) -> anyhow::Result<usize> {
     let mut failed = 0;
-    // The undelivered messages (`letters`) are sent one at a time, each under the name of the consumer that created it.
-    // Messages of different consumers may have the same id, so only that name distinguishes them.
+    // A message's id is unique only within one consumer. So the messages are sent one at a time, each under the name of
+    // the consumer that created it.
     for letter in letters {
         let to = letter.notice.destination.shown();
         let shown = what(&letter.notice.alert);

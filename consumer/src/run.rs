@@ -46,9 +46,9 @@ use turns::{Turn, turned};
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
-/// The number of ticks between two writes of the state file while there is nothing to send. After a crash, the records
-/// since the last write (five seconds at most) are processed again. Processing them again costs less than frequent
-/// writes would, because each write also causes an acknowledgement to be sent to the brokers.
+/// The number of ticks between two writes of the state file while there is nothing to send. Writes are infrequent
+/// because each one also sends an acknowledgement to the brokers. The price is that up to five seconds of records are
+/// processed again after a crash.
 const TICKS_PER_WRITE: u32 = 10;
 /// The maximum number of waiting records that are processed before a new alert is written to the state
 /// file. Alerts that these records cause can then share the same write. Processing this many records
@@ -198,8 +198,8 @@ struct Shell {
     said_waiting: bool,
     /// The last logged summary of what the consumer watches, and how long the consumer had been running at that time.
     said_watching: Option<(Watching, Duration)>,
-    /// Whether this consumer processes records now. This requires that it is the active one among the consumers with
-    /// its id, and that not too many of its alert records are waiting for a broker (see `holds`).
+    /// Whether this consumer processes records now. It pauses while another consumer with the same id is active, and
+    /// while too many of its alerts are waiting to be stored at a broker.
     holding: bool,
     events: mpsc::Receiver<Event>,
     /// An unused sender. It keeps the channel `events` open even if no task holds a sender.
@@ -255,10 +255,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Processes an event of the subscription, or keeps it for later if `holds` is false. `holds` is true if this is
-    /// the active consumer and not too many of its own records wait to be stored at the broker. The caller already
-    /// checked `holds` before it waited for the event. The check is repeated because the process may since have been
-    /// suspended for so long that another consumer took over.
+    /// Processes an event of the subscription, or keeps it for later if this consumer may not process records now. The
+    /// caller's earlier check is not enough: the process may since have been suspended for so long that another
+    /// consumer took over.
     async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
         if self.holds() {
             return self.on_subscription(event).await;
@@ -296,9 +295,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Prepares to read the records that were stored while this consumer was not connected. The broker may start at an
-    /// offset that this consumer has already processed. In that case, either the broker did not receive the consumer's
-    /// acknowledgement in time, or the broker's log was replaced by another log.
+    /// Prepares to read the records that were stored while this consumer was not connected. `positions` are the offsets
+    /// at which the broker will resume delivery. If the consumer is already past such an offset, either an
+    /// acknowledgement did not reach the broker, or the broker's log was replaced.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let ends = self.ends().await;
         self.engine.read_backlog(&ends);

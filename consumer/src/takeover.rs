@@ -21,9 +21,9 @@ pub(crate) enum TakeoverError {
 /// reads the newest record of each `state` topic.
 const STATES: &str = "metrics/docker/+/+/state";
 
-/// Reads the records that this consumer needs to take over from an earlier one with the same name (`consumer`).
-/// `awaited` matches the topics that are checked for missing samples. `followed` matches the topics that this consumer
-/// receives.
+/// Reads the records from which this consumer rebuilds the state of its predecessor, an earlier consumer with the same
+/// name. `awaited` matches the topics that are checked for missing samples. `followed` matches the topics that this
+/// consumer receives.
 pub(crate) async fn read(
     config: &ClientConfig,
     consumer: &str,

@@ -263,8 +263,8 @@ async fn what_waits_for_the_circuit_is_held_up_too_and_grows_too_old() {
     assert_eq!(requests(&server).await.len(), 1);
 }
 
-/// The message about a firing alert may have arrived, although the webhook did not confirm it. So the message about the
-/// end of the alert must be sent too, and it must follow the message about the firing.
+/// A "firing" message may have arrived even though the webhook did not confirm it. So the "resolved" message must still
+/// be sent, and only after the "firing" message.
 #[tokio::test]
 async fn an_alerts_end_is_not_told_before_its_beginning() {
     let server = hook(vec![ResponseTemplate::new(503)]).await;

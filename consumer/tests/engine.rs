@@ -430,8 +430,8 @@ fn who_takes_over_misses_what_the_other_one_had_heard_of() {
     assert_eq!(missed, [Some("metrics/docker/host2/cpu"), Some("metrics/docker/host2/web/state")]);
 }
 
-/// Lets a second consumer take over from `first`, and gives it a high sample at the time `later`. Returns whether it
-/// then sends a message. All messages that `first` sent were delivered.
+/// Lets a second consumer take over from `first`, and gives it a sample above the rule's limit at the time `later`.
+/// Returns whether the second consumer then sends a message. Assumes that all messages of `first` were delivered.
 fn rings_after_a_takeover(first: &mut Stage, rules: &str, later: u64) -> bool {
     let folder = tempfile::tempdir().expect("a folder");
     let mut second = Stage::by(folder.path(), rules, 0);
@@ -618,8 +618,8 @@ fn who_comes_back_tells_nothing_that_another_told() {
     back.engine.begin(NOW_MS + 60_000);
     back.engine.commit(NOW_MS + 60_000);
     assert_eq!(back.rung().len(), 0);
-    // The first consumer, restarted as `back`, now sends the broker the records that waited in its state file. They
-    // keep their sequence numbers, but their content is updated to the current state of the alerts and e-mails.
+    // `back` is the first consumer after its restart. Its state file still holds records for the broker. It sends them
+    // under their old sequence numbers, but with the current status of each alert and e-mail.
     assert_eq!(back.recorded(""), ["sent", "ok", "failed", "ok"]);
 }
 
@@ -788,8 +788,8 @@ fn an_alert_goes_on_under_a_containers_new_name_and_nobody_is_told() {
         stage.records("alerts/");
         for (n, (topic, payload)) in (0..).zip(told) {
             stage.payload(topic, 4 + 2 * n, payload.as_bytes());
-            // Renaming a container produces two `info` records (`told`), one under each name. If the record under the
-            // new name arrives first, an earlier sample may still follow under the old name (`WEB`).
+            // A sample under the container's old name (`WEB`) may arrive late, after the `info` record that announces
+            // the new name (`first`).
             let is_late = told[0] == &first && n == 0;
             stage.sample(if is_late { WEB } else { SHOP }, 5 + 2 * n, 0, 99.0);
         }
@@ -842,8 +842,8 @@ fn labels_of_severity_and_channels_count_for_the_general_rules_too() {
         (topic("other"), "info", Channel::Email),
     ];
     assert_eq!(told, expect);
-    // The container's labels are removed while its alert fires. The alert continues. When it is resolved, all channels
-    // of the rule report that.
+    // The labels of `web`, which chose e-mail only, are removed while its alert fires. The alert continues, and its end
+    // is reported on both channels of the rule.
     stage.payload("info/docker/p/web", 6, info("").as_bytes());
     stage.sample(WEB, 7, 0, 10.0);
     stage.engine.commit(NOW_MS);
@@ -1394,8 +1394,8 @@ fn without_repeats(mut all: Vec<String>) -> Vec<String> {
     all
 }
 
-/// Each channel that reported the beginning of an alert also reports its end. The fallback channel
-/// reports the end only once, even if the e-mail about the end is delayed too.
+/// Each channel that reported the beginning of an alert also reports its end. Here, a delayed e-mail makes the consumer
+/// fall back to WhatsApp. WhatsApp must then report the end only once, even if the e-mail about the end is delayed too.
 #[test]
 fn who_was_told_instead_is_told_the_end_too() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1812,9 +1812,8 @@ fn a_message_tells_how_things_stand_when_it_is_sent() {
     }
 }
 
-/// A reminder becomes due while the message about the beginning of its alert is waiting to be sent.
-/// A second reminder becomes due before the message about the end is sent. Neither reminder is
-/// added to the waiting message.
+/// A reminder is not added to a message about the same alert that is still waiting to be sent. This holds whether the
+/// message says that the alert fired or that it ended.
 #[test]
 fn a_reminder_is_no_second_alert_in_a_message() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -2031,9 +2030,8 @@ fire = "> 80"
     send(&mut stage, parts, 0, 95.0);
     send(&mut stage, others, 0, 95.0);
     assert_eq!(stage.deliver(NOW_MS), 8);
-    // No samples arrive for a minute. Then the topics in `goes_on` resume first. The topics in `parts` (a container's
-    // memory and a file system), whose alerts are firing, resume a second later. The consumer must not conclude from
-    // this delay that their samples have stopped.
+    // After a minute without any samples, the topics in `goes_on` resume one second before the topics in `parts`. The
+    // consumer must not conclude from this delay that `parts` have stopped for good, and end their alerts.
     for second in [60, 61] {
         send(&mut stage, goes_on, second, 0.0);
     }

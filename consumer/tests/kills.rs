@@ -47,9 +47,9 @@ fn draw(state: &mut u64) -> u64 {
     *state
 }
 
-/// Returns whether the WhatsApp message `body` reports that an alert about `machine` fired or ended. The expected
-/// change is given in two forms: a message with a single alert must contain `mark`, and a message with several alerts
-/// must have a line that starts with `word` (such as `FIRING`).
+/// Returns whether the WhatsApp message `body` reports that an alert about `machine` fired or ended. A message with a
+/// single alert must contain `mark` (such as `THRESHOLD EXCEEDED`). A message with several alerts must have a line that
+/// starts with `word` (such as `FIRING`).
 fn says(body: &str, mark: &str, word: &str, machine: &str) -> bool {
     let alone = body.contains(mark) && !body.contains(" alerts\n") && body.contains(machine);
     alone || body.lines().any(|line| line.starts_with(word) && line.contains(machine))

@@ -17,9 +17,8 @@ fn lease(broker: &FakeBroker, instance: &str) -> Lease {
     Lease::new(&config, "c1", instance, SystemClock::shared(), watching).expect("an id")
 }
 
-/// The partition of the samples starts at a high offset, because its oldest records were deleted.
-/// The lease records, which say which consumer is active, are in another, nearly empty partition.
-/// Their sequence numbers must not be derived from the start offset of the samples' partition.
+/// Lease records say which consumer is active. The first one takes its sequence number from the start offset of its own
+/// partition. The much higher start offset of another partition must have no effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_keeps_its_turn_where_another_partition_begins_far_beyond_that_of_the_turns() {
     let broker = FakeBroker::start();

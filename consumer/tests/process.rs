@@ -57,8 +57,8 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
             next = broker.sample("producer1", now_ms(), 5.0) + 1;
         }
         consumer.until_line(&format!("(p0@{})", next - 1)).await;
-        // One more sample is sent, because records that arrive while the consumer subscribes are acknowledged only
-        // together with a later record.
+        // The samples above may have arrived while the consumer was still subscribing. It acknowledges such samples
+        // only when a later one arrives, so one more is sent.
         next = broker.sample("producer1", now_ms(), 5.0) + 1;
         consumer.until_line(&format!("(p0@{})", next - 1)).await;
         consumer.signal(Signal::SIGTERM);

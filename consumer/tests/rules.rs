@@ -100,7 +100,7 @@ fn said(change: &Change) -> String {
     let who = match change.audience {
         Audience::Everyone => "everyone",
         Audience::Quiet => "quiet",
-        Audience::Telephone => "telephone",
+        Audience::AllButConsole => "telephone",
     };
     format!("{kind}, {who}")
 }
@@ -170,8 +170,8 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // The alert fires again 58 minutes after it was resolved. It then stays firing until there has been no failure for
-    // twice that time (116 minutes). The last failure is over at minute 601, so the alert ends at minute 717.
+    // The alert fires again 58 minutes after it was resolved. To end now, it needs twice that time (116 minutes)
+    // without a failure. The last failure is over at minute 601, so the alert ends at minute 717.
     let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
     assert_eq!(told, expect);
 }
@@ -521,7 +521,7 @@ proptest! {
             let fields = format!("\"value\":{value},\"late\":{late}");
             let (after, change) = judge(&rule, &state, now_ms - age, &fields, now_ms);
             state = after;
-            if let Some(Change { kind, audience: Audience::Everyone | Audience::Telephone, late, .. }) = change {
+            if let Some(Change { kind, audience: Audience::Everyone | Audience::AllButConsole, late, .. }) = change {
                 prop_assert!(!late);
                 prop_assert!(kind != heard);
                 heard = kind;

@@ -12,8 +12,8 @@ use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
 use crate::report::Damage;
 use crate::scan::{Next, next_good, read_rest};
 
-/// The maximum number of copies of damaged bytes for one position in a segment. There are several if the segment was
-/// repaired and then damaged again.
+/// Damaged bytes of a segment are copied to a separate file. The same position may be damaged again after a repair, so
+/// this constant limits the number of copies per position.
 const COPIES_MAX: u32 = 100;
 
 /// Copies a range of a segment to a file in the same folder, and returns the path of the copy. If

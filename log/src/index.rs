@@ -202,19 +202,18 @@ impl SegmentIndex {
         });
     }
 
-    /// Counts a batch's records by topic, and assigns them to the last block of the index. A large batch may be divided
-    /// into parts. Then only its first part is assigned to that block, and each further part gets a new block.
+    /// Adds the topics of a batch's records to the index. The records are counted under the index's last block. If a
+    /// large batch is divided into parts, each part after the first starts a new block.
     fn add_topics(&mut self, position: u64, batch: &Batch) {
         let base = batch.header.base_offset.0;
         let body_at = position + HEADER_BYTES as u64;
         let mut block = self.blocks.len() - 1;
-        // A large batch is divided into parts. Each part gets its own block in the index, but only if the batch is the
-        // first one in the current `block`.
+        // The parts of a large batch get separate index blocks only if the batch is the first one in its block.
         let may_have_parts = self.blocks[block].position == position;
         // The start of the current part: its position in the body, and the index of its first record in the batch.
         let mut part = (0, 0);
-        // Neighbouring records usually have the same topic. So the topic (`run`) is looked up only once for `count`
-        // consecutive records.
+        // Neighbouring records usually have the same topic. So the index is updated only once for each run of such
+        // records. `run` is the topic of the current run, and `count` is its length.
         let (mut run, mut count) = (UNKNOWN_TOPIC.as_bytes(), 0);
         let mut records = batch.stored_records();
         for number in 0_u32.. {
@@ -268,8 +267,8 @@ impl SegmentIndex {
         self
     }
 
-    /// Returns the block where the search for an entry begins; `None` if the entry is before the first block. The first
-    /// block is not at the start of the segment if that start is damaged.
+    /// Returns the block where the search for an entry begins. Returns `None` if the entry is before the first block,
+    /// which can happen when the start of the segment is damaged.
     pub(crate) fn block_of_index(&self, index: RaftIndex) -> Option<Block> {
         self.last_batch_in(self.blocks.partition_point(|block| block.index <= index))
     }
@@ -368,9 +367,9 @@ impl SegmentIndex {
         self.beginning(blocks.get(place).copied(), from)
     }
 
-    /// Returns the first offset of `block` or of the next damaged range, whichever is lower. The result is at least
-    /// `from`. A search by topic also stops at a damaged range, because the reader must learn that records are missing
-    /// there.
+    /// Returns the offset at which a search by topic resumes reading, which is at least `from`. This is the start of
+    /// `block`, unless a damaged range comes first. Damage is never skipped, because the reader must learn that records
+    /// are missing.
     fn beginning(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
         let block = block.and_then(|block| self.blocks.get(block));
         let ahead = self.damages.iter().filter(|damage| damage.resume > from);

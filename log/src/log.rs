@@ -115,10 +115,9 @@ impl Log {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Appends batches and assigns them the next offsets. They can be read when the call returns. `done` is
-    /// called when they are as durable as the options require. If the queue is full, the call waits for
-    /// room, unless the log has no writer thread. In that case the call runs the writer itself until the
-    /// queue has room.
+    /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `done` is
+    /// called when they are as durable as the log's options require. If the write queue is full, the call waits for the
+    /// writer thread to make room. If there is no writer thread, the call makes room by doing queued writes itself.
     ///
     /// # Errors
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
@@ -136,8 +135,8 @@ impl Log {
         self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }
 
-    /// Appends batches. The append is first offered to `shortcut`, which may perform it in the calling thread. If
-    /// `shortcut` returns an operation, that operation is queued for the log's writer.
+    /// Appends batches. The append is first offered to `shortcut`, which may perform it in the calling thread. Any work
+    /// that remains is returned by `shortcut` and queued for the log's writer.
     fn append_in_order(
         &self,
         batches: Vec<Batch>,
@@ -251,10 +250,9 @@ impl Log {
         self.purge_with(upto, None, None, done);
     }
 
-    /// Like `purge`, but `upto` may be past the log's end, as happens when a snapshot replaces the entries.
-    /// In that case `end_offset` is required: the log becomes empty, and its next record gets this offset.
-    /// If the log holds the entry `upto`, `end_offset` is optional. But if it is given and differs from the
-    /// offset after that entry, nothing is purged.
+    /// Like `purge`, but `upto` may be past the log's end, as happens when a snapshot replaces the entries. In that
+    /// case `end_offset` is required: the log becomes empty, and its next record gets this offset. Otherwise
+    /// `end_offset` is an optional check: nothing is purged if entry `upto` ends at a different offset.
     pub fn purge_to(&self, term: Term, upto: RaftIndex, end_offset: Option<Offset>, done: Done) {
         self.purge_with(upto, Some(term), end_offset, done);
     }
@@ -328,9 +326,9 @@ impl Log {
         self.inner.shared.read_indexes(from, to, bytes_max)
     }
 
-    /// Reads one part of a large batch: the part that holds the offset `at`. The part must end at or before
-    /// the offset `to`. This is for callers that look for a few records among many. Returns `None` if there
-    /// is no such part or it cannot be read. The caller then reads the whole batch.
+    /// Reads only the part of a large batch that holds the offset `at`, for callers that need just a few records.
+    /// Returns `None` if there is no such part, or if it extends beyond the offset `to` or cannot be read. The caller
+    /// then reads the whole batch.
     #[must_use]
     pub fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         self.inner.shared.read_part(at, to)
@@ -350,9 +348,9 @@ impl Log {
         self.inner.shared.read_offsets(from, to, bytes_max)
     }
 
-    /// Searches the offsets between `from` and `to` for the first record with a wanted topic. Returns a lower bound
-    /// of its offset, or `to` if there is no such record. Only the indexes are used. Damage counts as a match, so
-    /// that the reader notices the damage.
+    /// Returns the offset of the first record between `from` and `to` with a wanted topic, or `to` if there is none.
+    /// The result may be too low, because only the indexes are searched. A damaged range counts as a match, so that the
+    /// reader notices it.
     pub fn next_with_topics(
         &self,
         from: Offset,

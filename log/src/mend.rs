@@ -61,11 +61,11 @@ use patch::{Insert, Written};
 /// given for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MendReport {
-    /// The damaged ranges that the repair eliminated. Each was either filled with entries, or removed because it came
-    /// after the [`replaced`](Self::replaced) entry.
+    /// The damaged ranges that the repair eliminated. Each was either filled with entries, or removed when the log was
+    /// truncated (see [`replaced`](Self::replaced)).
     pub mended: Vec<Damage>,
-    /// The first readable entry that the repair removed. All later entries were removed with it. The entry
-    /// was never committed, and a later leader has replaced it.
+    /// The index from which the repair truncated the log, if it did. The entry at this index was readable, but it was
+    /// never committed and a later leader has replaced it.
     pub replaced: Option<RaftIndex>,
     /// The damaged or missing ranges that remain. If no entries were supplied for the repair, the list contains every
     /// range that the log lacks.
@@ -96,8 +96,8 @@ pub enum MendError {
     /// The caller supplied entries for a repair, but these entries are not missing from the log.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
-    /// The first entry that was supplied for the repair differs from this log's entry with the same index. So it is not
-    /// known up to which entry this log agrees with the log that the entries came from.
+    /// The repair uses entries from another replica, and the first of them already differs from this log's entry.
+    /// Earlier entries are needed to find where the two logs diverge.
     #[error("entry {0} differs from the entry in the log: give the entries before it too")]
     Differs(RaftIndex),
     /// The given entries leave a part of a hole open, or extend past its end.
@@ -138,13 +138,14 @@ pub enum MendError {
 
 /// Fills holes (ranges of missing entries) of a closed log with committed entries from another broker's copy.
 ///
-/// Each hole to be filled needs its own run of consecutive entries: the entry before the hole (if there is one), all
-/// entries of the hole, and the entry after the hole if that entry is committed. The module's documentation explains
-/// the reasons. A run may begin earlier. The entry before a hole may be left out if its index is below `committed`.
+/// Each element of `runs` is a list of consecutive entries that fills one hole. It must also contain the entry on each
+/// side of the hole, so that the two copies can be compared. Further entries before the hole are allowed. The entry
+/// before the hole is optional if there is none or its index is below `committed`. The entry after the hole is optional
+/// if it is not committed.
 ///
-/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever removed. A
-/// run does not fit if it fails to fill a hole or to match the entries around the hole. Such a run is ignored, together
-/// with the runs after it. If the first run does not fit, the call fails.
+/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever removed.
+/// The lists are used in order, until one does not fill its hole or match the entries around it. If that is the first
+/// list, the call fails.
 ///
 /// # Errors
 /// When the log is open, cannot be read or written, or when the entries do not fit.
@@ -198,8 +199,8 @@ pub fn mend(
     Ok(report)
 }
 
-/// Saves `end` as the last acknowledged entry in the file `committed`. When the log is next opened, this shows whether
-/// entries are missing at its end.
+/// Records in the file `committed` that `end` is the last acknowledged entry. When the log is next opened, it is
+/// compared with that file to detect entries missing at the end.
 fn note_end(dir: &Path, found: Recovered, end: Point) -> Result<(), MendError> {
     let Recovered { mut hint_slots, mut hint, .. } = found;
     hint.acknowledged = Some(end);
@@ -235,8 +236,8 @@ impl Mending<'_> {
         self.put_in_place(&written, gone)
     }
 
-    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns how many existing
-    /// segments come before these entries. If the entries go into an existing segment, that segment is counted too.
+    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns the index of the
+    /// first existing segment that lies entirely after these entries.
     fn place<'b>(&self, fit: &'b Fit<'_>) -> Result<(Insert<'b>, usize), MendError> {
         let damage = &fit.damage;
         let segments = &self.found.segments;
@@ -247,9 +248,8 @@ impl Mending<'_> {
             Some(at) => return Ok((Insert::within(&segments[at], fit), at + 1)),
             None => 0,
         };
-        // The entries that repair the damage normally get a new segment. If the following segment already has the new
-        // segment's `name`, the entries are inserted into the following segment instead. But if the repaired log ends
-        // with these entries (`fit.ends`), the following segment is discarded, so its name is free.
+        // The restored entries get a segment of their own, unless its file name would clash with that of the next
+        // segment. No clash is possible if the repair discards all later segments (`fit.ends`).
         let last = before.checked_sub(1).map(|at| segments[at].name);
         let name = SegmentName::after(last, damage.from, damage.from_index);
         if fit.ends || segments.get(before).is_none_or(|next| name < next.name) {

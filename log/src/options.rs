@@ -64,8 +64,8 @@ impl Default for LogOptions {
 pub struct Retention {
     /// The maximum number of bytes that all segments together may take on disk.
     pub bytes: Option<u64>,
-    /// The maximum age of a segment in microseconds. The age is the time from the last record of the segment to the
-    /// last record of the log. It is computed from the timestamps of the records, not from a clock. So the segment with
-    /// the newest records does not age. A pause between two records adds at most ten minutes to the age.
+    /// The maximum age of a segment in microseconds. The age is measured from the segment's last record to the log's
+    /// newest record, so segments do not age while the log is idle. A gap between two consecutive records counts as at
+    /// most ten minutes, because a longer gap may come from a wrong clock.
     pub age_us: Option<u64>,
 }

@@ -127,10 +127,9 @@ fn recover_with(
         found.push(recovery.load(*name, start, place + 1 == segments.len())?);
     }
     if recovery.needs_note(&found) {
-        // Acknowledged entries may have been lost. The only proof of such a loss is the file `committed`, which says
-        // how far the log was acknowledged. That file may not be durable yet. So `hint_slots.rewrite` syncs it before
-        // the log is truncated or a new segment is created. Otherwise a crash could keep these changes but lose the
-        // proof.
+        // Acknowledged entries may have been lost. Only the file `committed` can show this, because it records how far
+        // the log was acknowledged. That file may not be durable yet, so it is synced before the log is truncated or a
+        // new segment is created. Otherwise a crash could keep these changes but lose the evidence of the loss.
         hint_slots.rewrite().map_err(at("sync", &hint_path))?;
     }
     if let Some(tail) = found.last_mut() {
@@ -172,9 +171,9 @@ impl Recovery<'_> {
         Next { index, offset: name.offset }
     }
 
-    /// Whether the file `committed`, which says how far the log was acknowledged, may be the only evidence that entries
-    /// were lost. This is so if the file names an entry beyond the end of the segments. It is also so if the last
-    /// segment is damaged, because only the file shows whether the damaged bytes had been durable.
+    /// Whether acknowledged entries may have been lost, so that the file `committed` is needed as evidence. That file
+    /// names the last acknowledged entry. A loss is possible if the segments end before that entry, or if the last
+    /// segment is damaged. Only that file shows whether the damaged bytes had been durable.
     fn needs_note(&self, found: &[Loaded]) -> bool {
         if found.last().is_some_and(|tail| !tail.damages.is_empty()) {
             return true;
@@ -189,9 +188,8 @@ impl Recovery<'_> {
     /// give only its first offset. So the index is derived from the last entry that is known to precede the
     /// segment.
     ///
-    /// The first segment of a log that was never purged is left unchanged, because no entry precedes it. The file
-    /// `committed` may say that this empty segment held acknowledged entries. Raising the segment's first index would
-    /// then hide the loss of these entries.
+    /// The first segment of a log that was never purged keeps its index, because no entry precedes it. If it is empty
+    /// although entries were acknowledged, those entries are lost, and a higher index would hide the loss.
     fn place_empty(&self, tail: &mut Loaded) {
         let is_begin = tail.name == SegmentName::BEGIN && self.purged.is_none();
         if is_begin || !tail.is_empty() || tail.leftover > 0 {
@@ -211,8 +209,8 @@ impl Recovery<'_> {
         let kept_from = purged.index.next();
         let is_purged = |loaded: &Loaded, is_last: bool| match is_last {
             false => loaded.summary.next_index <= kept_from,
-            // The last segment is kept in two cases: the first unpurged entry (`kept_from`) belongs in it, or it has
-            // `leftover` bytes after its last valid batch. Recovery must still examine such bytes.
+            // The last segment is kept if it holds the first unpurged entry (`kept_from`) or will receive it next. It
+            // is also kept if bytes are left over after its last valid batch, because recovery must examine them.
             true => loaded.summary.next_index < kept_from && loaded.leftover == 0,
         };
         let last = found.len().saturating_sub(1);

@@ -90,10 +90,9 @@ pub struct TornTail {
 
 /// Acknowledged entries that are missing at the end of the log.
 ///
-/// The other brokers rely on this broker's log reaching up to `upto_index`. Until the entries are restored
-/// ([`mend`](crate::mend)), the broker must not take part in an election, because it could become leader without having
-/// these entries. The log's bounds still include the lost entries. So if the broker does vote, it at least rejects a
-/// candidate whose log ends before the last acknowledged entry.
+/// Until the entries are restored ([`mend`](crate::mend)), the broker must stay out of elections, because it could
+/// become leader without them. As a safeguard, the log still reports `upto_index` as its last entry, so the broker
+/// never votes for a candidate whose log is less up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostEnd {
     /// The first entry that is missing.

@@ -57,9 +57,8 @@ pub(crate) struct Running {
 
 /// Holds the log's writer behind a lock, so that only one thread at a time can run the writer.
 pub(crate) struct Seat {
-    /// The log's writer, and the lock on the log's folder. Closing the log sets this field to `None`, which unlocks the
-    /// folder. In a log without a writer thread, a `Driver` runs the writer, and dropping the `Driver` also sets the
-    /// field to `None`.
+    /// The log's writer, and the lock on the log's folder. Both are dropped when the writer stops, for example because
+    /// the log is closed.
     seated: Mutex<Option<Seated>>,
     /// The callbacks that are still to be called, in the order of the operations. The method `answer` calls them, and
     /// only in a thread that holds no lock of the log.
@@ -130,9 +129,9 @@ impl Runner {
         }
     }
 
-    /// Runs the writer until the queue is within its limit, and then calls the callbacks of the finished operations. If
-    /// operations are left, calls `wake`, so that the code that opened the log runs the writer. Does nothing if the log
-    /// has its own thread. The caller must hold no lock.
+    /// Runs queued operations in the calling thread until at most `queue_ops_max` are left, and calls their callbacks.
+    /// Then wakes the log's owner (the code that opened it) to run the rest. Does nothing if the log has its own
+    /// thread. The caller must hold no lock.
     pub(crate) fn attend(&self) {
         let Self::Owner { seat, wake, queue_ops_max } = self else { return };
         seat.work_off(*queue_ops_max);
@@ -143,7 +142,7 @@ impl Runner {
     }
 
     /// Runs all queued operations in the calling thread, for a caller that must wait for them. Does nothing if the log
-    /// has its own thread. The caller must hold no lock.
+    /// has a writer thread. The caller must hold no lock.
     pub(crate) fn work_off(&self) {
         if let Self::Owner { seat, .. } = self {
             seat.work_off(0);
@@ -234,8 +233,8 @@ impl Seat {
         let goes_on = writer.turn();
         self.answers.lock().extend(writer.take_answers());
         let gone = if goes_on { None } else { seated.take() };
-        // If the log's writer has ended, `gone` holds it. It is dropped only after the lock (`seated`) is released,
-        // because dropping the writer may drop values that belong to callers.
+        // Release the lock before dropping a writer that has ended (`gone`). Dropping it may run callers' destructors,
+        // which must not run under the lock.
         drop(seated);
         drop(gone);
         goes_on
@@ -280,10 +279,9 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Runs the writer once, as the writer thread would. The writer takes queued operations up to a limit in
-    /// bytes, writes them, syncs them, and calls the callbacks. If acknowledgements do not wait for a sync,
-    /// the writer updates the file `committed`, but syncs only when a sync is due. If operations are left in
-    /// the queue, the wake callback is called again. Returns `false` once the log is closed.
+    /// Runs the writer once, as the writer thread would. The writer performs a limited amount of the queued operations,
+    /// syncs as the log's options require, and calls the operations' callbacks. If operations remain in the queue, the
+    /// `wake` callback is called to request another run. Returns `false` once the log is closed.
     pub fn turn(&mut self) -> bool {
         let goes_on = self.seat.turn();
         self.seat.answer();

@@ -21,9 +21,8 @@ use crate::buffer::{BUFFER_BYTES, Buffer};
 use crate::disk::DiskFile;
 use crate::format::{Batch, HEADER_BYTES, MAGIC, RawHeader};
 
-/// The number of bytes that are read at once. This covers several blocks of the segment's index. A batch
-/// that is larger is still read whole. The value is not higher because larger buffers are not reused,
-/// and allocating one takes longer than the read itself.
+/// The number of bytes that are read at once, unless a single batch is larger. It equals the size of the reusable
+/// buffers. A larger read would need a new buffer, and allocating one takes longer than the read itself.
 pub(crate) const READ_CHUNK_BYTES: usize = BUFFER_BYTES;
 
 /// The Raft index and the first offset that the next batch must have.
@@ -91,8 +90,8 @@ impl<'a> Cursor<'a> {
         self.next
     }
 
-    /// Returns the position up to which the segment was durable when the last batch was written. The header of that
-    /// batch gives this information.
+    /// Returns the position up to which the segment is known to have been synced to disk. It comes from the header of
+    /// the most recently read batch.
     pub(crate) const fn vouched(&self) -> u64 {
         self.vouched
     }
@@ -132,8 +131,8 @@ impl<'a> Cursor<'a> {
         Ok(Step::Batch(position, batch))
     }
 
-    /// Returns the length of the next batch's body according to its header, if the header is in the buffer. Nothing is
-    /// checked yet.
+    /// Returns the body length from the next batch's header, if that header is in the buffer. The header is not
+    /// validated, so the length may be wrong.
     pub(crate) fn body_len_ahead(&self) -> Option<usize> {
         let raw = RawHeader::read(self.ahead().first_chunk()?)?;
         Some(raw.header.body_len as usize)
@@ -229,8 +228,8 @@ pub(crate) struct Found {
     pub unsynced: u32,
 }
 
-/// Returns the first good batch in `rest` at or after position `from`. `next` is the entry and the offset that
-/// were expected at `from`.
+/// Returns the first intact batch in `rest` at or after the byte position `from`. `next` holds the Raft index and the
+/// record offset that a batch at `from` should have.
 pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     if let Some(found) = good_at(rest, from, from, next) {
         return Some(found);
@@ -249,8 +248,9 @@ pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     memchr::memmem::find_iter(searched, &MAGIC).find_map(|at| good_at(rest, from + at, from, next))
 }
 
-/// Returns whether the damaged bytes at the start of `rest` had once been synced. An intact batch later in `rest` can
-/// prove this, because its header says how many bytes before it were not synced yet.
+/// Returns whether the damaged bytes at the start of `rest` had once been synced. The header of each later batch says
+/// how many of the preceding bytes were unsynced when the batch was written. Damage that lies further back had been
+/// synced.
 pub(crate) fn is_vouched_for(rest: &[u8], mut next: Next) -> bool {
     let mut from = 0;
     while let Some(found) = next_good(rest, from, next) {

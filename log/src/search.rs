@@ -32,10 +32,10 @@ pub struct Times {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches a list of the
-/// current segment's blocks that have a wanted topic. Building the list means checking all topics of the segment, which
-/// pays off only if few blocks match. So the list is built only after the search has met a block that does not match.
-/// If just one topic is wanted, the list is read from the index right away.
+/// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
+/// the current segment contain a wanted topic. For a single topic, the index has this list ready. For several topics,
+/// the list is expensive to build and helps only if blocks can be skipped, so it is not built until a block fails to
+/// match.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
     wanted: &'a (dyn Fn(&str) -> bool + Sync),
@@ -44,9 +44,8 @@ pub struct TopicSearch<'a> {
     known: Option<Known>,
 }
 
-/// A cached list for one segment: the blocks that contain a wanted topic. `upto` is the offset at which the segment
-/// ended when the list was built. The list is built again if a search goes past `upto`, or if more damage has been
-/// found.
+/// A cached list of one segment's blocks that contain a wanted topic. It covers the offsets before `upto`, and is
+/// rebuilt if a search goes further or if new damage is found.
 struct Known {
     segment: SegmentName,
     damages: usize,
@@ -78,9 +77,8 @@ impl<'a> TopicSearch<'a> {
         Self { only: Some(topic), ..self }
     }
 
-    /// Searches the offsets from `from` to `to` for the first record with a wanted topic. Returns a lower
-    /// bound of its offset, or `to` if there is no such record. The log before `to` must not change during
-    /// the scan.
+    /// Returns the first offset in `from..to` that may hold a record with a wanted topic, or `to` if there is none. The
+    /// log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
         let Self { shared, wanted, only, is_seldom, known } = self;
         shared.next_by(from, to, &mut |segment, index, at| {
@@ -305,12 +303,12 @@ impl Shared {
     }
 }
 
-/// Returns the age of each segment in microseconds. A segment's age is the sum of the time spans of all later segments
-/// and of the pauses before those segments. A very long pause counts only as `PAUSE_US_MAX`.
+/// Returns the age of each segment in microseconds. This is the time from the segment's last record to the log's last
+/// record. A gap between two records counts as at most `PAUSE_US_MAX`.
 fn ages_us(summaries: &[Summary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
-    // The loop goes from the newest segment to the oldest. `age_us` is the time span that the segments visited so far
-    // cover. `next_us` is the time at which the oldest of them begins, or `None` if they have no records.
+    // The loop goes from the newest segment to the oldest. `age_us` is the total time span of the segments already
+    // visited. `next_us` is the time of their oldest record, if they have any.
     let (mut age_us, mut next_us) = (0, None);
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
         if summary.begins_us > 0 {

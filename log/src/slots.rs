@@ -27,9 +27,8 @@ const HEADER_BYTES: usize = 20;
 /// The checksum covers a slot's bytes from this position on.
 const CRC_FROM: usize = 8;
 
-/// The maximum length of the value in a slot, in bytes. It is enough for a Raft vote of 64 bytes. It is also enough for
-/// the value in the file `committed`, which identifies the last acknowledged entry and holds up to 64 bytes that were
-/// passed to `Log::save_committed`.
+/// The maximum length of the value in a slot, in bytes. A Raft vote needs up to 64 bytes. The file `committed` needs
+/// the id of the last acknowledged entry, plus up to 64 bytes from `Log::save_committed`.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 256;
 
 /// A small value in a file with two slots, which are written in turn.
@@ -107,9 +106,9 @@ impl Slots {
         Ok(())
     }
 
-    /// Writes the value again to its slot and syncs it, unless this process has already made it durable. If an
-    /// earlier process died after a failed sync, the value can be read but may not be on the disk. A sync alone would
-    /// not store the value, because the operating system considers it written already.
+    /// Makes the current value durable, unless this process already has. The value is written again before the sync,
+    /// because an earlier process may have failed to sync it. After a failed sync, the operating system treats the
+    /// cached data as written, so another sync alone would do nothing.
     pub(crate) fn rewrite(&mut self) -> io::Result<()> {
         if self.is_durable {
             return Ok(());

@@ -36,9 +36,8 @@ use crate::segment::SegmentName;
 use crate::slots::{Opened, Slots};
 use crate::state::Bounds;
 
-/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. A read can
-/// fail because a broker is writing to the file at that moment. The file has two slots for its value, and the broker
-/// writes only one at a time. So a later read succeeds unless the file is really damaged.
+/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. An intact
+/// file can look damaged for a moment while a running broker writes to it.
 const SLOT_READS_MAX: usize = 3;
 
 /// The maximum number of attempts to check a folder. The check is repeated if it finds problems while a
@@ -372,8 +371,8 @@ impl<'a> Entries<'a> {
             return;
         }
         let expected = match (self.next, self.last) {
-            // A log that was never purged must begin at offset 0. If this file is the log's very first segment
-            // (`is_begin`), its first entry may have any Raft index. Otherwise index 0 is expected.
+            // A log that was never purged must begin at offset 0. It may begin at any Raft index, but only if this file
+            // has the name of a log's first segment. Otherwise index 0 is expected.
             (None, None) if self.found.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
                 let is_begin = name == Some(SegmentName::BEGIN);

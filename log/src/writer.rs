@@ -69,8 +69,8 @@ pub(crate) struct Writer {
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
     /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
-    /// are written again before the first sync. By then the segment may be shorter, or another segment may be open.
-    /// That is harmless, because the rewrite only reads the file's current bytes and writes them back.
+    /// are written again before the first sync. An outdated value is harmless, because the bytes are read from the file
+    /// and written back unchanged.
     pub found: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
@@ -88,8 +88,8 @@ pub(crate) struct Writer {
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<Planned>,
     pub waiting: Vec<Done>,
-    /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log's
-    /// owner runs the writer.
+    /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log was
+    /// opened without threads of its own (`Log::open_driven`).
     pub syncer: Option<Syncer>,
     /// `syncing` is the sync that is running in the background. `wanting` holds the callbacks that wait for
     /// the next sync.
@@ -138,8 +138,8 @@ impl Writer {
         self.held = Some(Vec::new());
     }
 
-    /// Removes and returns the callbacks that the writer has collected instead of calling them (see `hold_answers`).
-    /// They are in order.
+    /// Removes and returns the postponed callbacks, oldest first. The writer postpones callbacks once `hold_answers`
+    /// has been called.
     pub(crate) fn take_answers(&mut self) -> Vec<Finished> {
         self.held.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -251,9 +251,9 @@ impl Writer {
         }
     }
 
-    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], writes `last` to the file
-    /// `committed` at once, before the callers get their answers. In the other modes, the callers are answered first.
-    /// The file is then written when the queued operations are done, or with the next operation.
+    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], `last` is written to the file
+    /// `committed` before the callers get their answers. In the other modes, it is written afterwards: when the queued
+    /// operations are done, or with the next operation.
     fn acknowledge(&mut self, last: Point) {
         self.hint.acknowledged = Some(last);
         self.hint_is_old = true;

@@ -570,8 +570,8 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
 fn what_is_truncated_behind_a_purge_past_the_end_ends_with_what_was_purged() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
-    // The failed sync interrupts the purge. The file `purged`, which names the last purged entry, is written, but the
-    // segment after that entry is not created.
+    // Make a sync fail halfway through the purge: after the purge is recorded in the file `purged`, but before the next
+    // segment is created.
     disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
     log.close();

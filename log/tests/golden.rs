@@ -190,9 +190,8 @@ fn every_script_does_to_the_disk_what_it_says() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // If an append does not wait for a sync, the file `committed` may be written either by the log's thread or by
-        // the next operation. Both are correct, but the script's expected output shows only the usual case. So a run
-        // with different output is repeated.
+        // With `fsync=never`, the output depends on a harmless race: either the log's thread or the next operation
+        // writes the file `committed`. The script expects the usual outcome, so a run that differs is retried.
         let mut said = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
             if said != script {

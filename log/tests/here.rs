@@ -272,8 +272,8 @@ fn nobody_waits_for_a_sync_by_which_nothing_is_acknowledged() {
     for index in 1..4 {
         append(&log, record(index)).expect("written while the disk is busy");
     }
-    // Unlike `append` here, `save_checkpoint` needs the entries to be durable. So it must wait for a sync that begins
-    // after they were written.
+    // A checkpoint needs the entries to be durable, so `save_checkpoint` must wait for a sync that covers them. Appends
+    // must not wait meanwhile.
     let saving = log.clone();
     let checkpoint =
         std::thread::spawn(move || saving.save_checkpoint(RaftIndex(3), b"state".to_vec()));

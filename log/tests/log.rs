@@ -464,8 +464,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     log.close();
     let (log, _) = open(&disk, small());
     assert_eq!(log.expired(&hour), None);
-    // The age of records is computed from the timestamps of later records. So 70 appends, a minute apart, make the
-    // first records more than an hour old, despite the earlier jumps of the clock.
+    // Records must still expire after these jumps of the clock. The log measures time by the timestamps of new records,
+    // so 70 minutes of appends make the first records more than an hour old.
     for minute in 0..70 {
         wave(&log, NOW_US + minute * 60 * 1_000_000);
     }

@@ -302,9 +302,8 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
                 if opened.is_ok() {
                     assert_eq!(found, lost, "{what}");
                 }
-                // If the opening of the log was interrupted, an older version of the file `committed` may be left. That
-                // version names an earlier entry as the last acknowledged one. The log can still be repaired up to that
-                // entry.
+                // The file `committed` names the last acknowledged entry. After a crash during `Log::open`, the file
+                // may be out of date and name an earlier entry. The log can still be repaired up to that entry.
                 let Some(found) = found else { continue };
                 mend_and_check(&after, &healthy[..=found.upto_index.0 as usize], &what);
                 olds += usize::from(Some(found) != lost);
@@ -323,8 +322,8 @@ fn so_does_the_proof_that_a_place_in_the_middle_had_been_durable() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
-    // A batch's header records how much of the log was durable when the batch was written. These five entries are
-    // written together, so no header shows that any of the five is durable.
+    // Normally the header of a later batch proves that an earlier batch was synced. These five batches are written
+    // together, so no header proves that for any of them.
     append(&log, (1..6).map(|n| records(n, 1, 1, 50)).collect()).expect("appended");
     let healthy = read_good(&log);
     let start = disk.kill();
@@ -556,9 +555,8 @@ fn what_a_later_leader_replaced_around_a_hole_goes() {
                         before += u32::from(index < hole.from_index.0);
                         behind += u32::from(index > hole.from_index.0);
                     }
-                    // The repair replaced no entry. In the first case below, the missing entries (`hole`) were at the
-                    // end of the log. In the second, the log's entries after `hole` already matched those that were
-                    // passed to the repair.
+                    // The repair only added the missing entries and replaced none. Either the gap was at the end of the
+                    // log, or (next arm) the entries after the gap already matched the other broker's.
                     None if lacking.lost_end.is_some() => {
                         assert!(kept == committed[..kept.len()], "{what}");
                     }

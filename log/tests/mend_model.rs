@@ -189,9 +189,8 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     }
     match mended(&disk, &peer, known) {
         Ok(()) => {}
-        // The other broker's log (`peer`) ends too early to supply the entries that this log (`own`) has lost. It
-        // cannot replace the end of `own` either, because none of its entries conflicts with `own`. A real broker would
-        // wait until `peer` has more entries.
+        // The repair may fail if the other broker's log (`peer`) is too short to supply or replace the entries that
+        // this log (`own`) has lost. A real broker would wait until `peer` has more entries.
         Err(
             MendError::FallsShort { .. } | MendError::NoHole(_) | MendError::DoesNotFill { .. },
         ) if (peer.len() as u64) < own.len() as u64 + 1 => {

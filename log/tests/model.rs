@@ -219,9 +219,8 @@ impl World {
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
-                    // Half of the cases assume that the entries still in the log were never committed. The purge
-                    // simulates installing a snapshot, which replaces these entries with committed ones that hold other
-                    // records. So they are dropped from `after`, the expected state of the log.
+                    // In half of the cases, the purge simulates a snapshot that replaces the log's remaining entries,
+                    // as if they were never committed. So remove them from the expected state (`after`).
                     after.entries.truncate(model.purged);
                 }
                 after.entries.extend((after.entries.len()..=upto).map(stood_for));
@@ -284,8 +283,8 @@ impl World {
         let before = model.clone();
         let after = self.step(step, model);
         let goes_on = after.purged == before.purged && after.entries.starts_with(&before.entries);
-        // A step that removes entries (`!goes_on`) syncs the remaining entries. The steps in `syncs` reopen the log,
-        // which also syncs the entries if the log's last segment was truncated.
+        // All entries count as durable after a step that removes entries (`!goes_on`) or reopens the log (`syncs`).
+        // Removing entries syncs the log. Reopening syncs it if the last segment has to be truncated.
         let syncs = matches!(
             step,
             Step::Reopen | Step::Crash(_) | Step::Lose(_) | Step::AppendAndCrash(..)

@@ -159,7 +159,7 @@ pub enum Event {
         partition: PartitionId,
         /// The end offset of the partition.
         end: Offset,
-        /// The id of the client request that this event answers. `None` if the end offset may be out of date, for
+        /// The id of the client request that asked for the end offset. `None` if the offset may be out of date, for
         /// example because it was read from a metric.
         question: Option<u64>,
     },

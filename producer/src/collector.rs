@@ -289,9 +289,8 @@ fn line(sample: &Sample) -> Vec<u8> {
     line
 }
 
-/// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The
-/// first lines are written `plan.interval_us` microseconds after the start, and further lines every
-/// `every_us` microseconds.
+/// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The first tick
+/// comes after `plan.interval_us`, and later ticks are `every_us` apart.
 fn collect(
     collector: Collector,
     plan: &Plan,

@@ -35,11 +35,10 @@ use crate::sample::mark_late;
 use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// The maximum difference between the sequence numbers of samples that were sent and not yet answered. A broker detects
-/// duplicates only within a window of recent sequence numbers. This limit is about half of that window. The other half
-/// is reserved for the samples of one spool file, which may be sent again after a restart ([`SEGMENT_SPAN_MAX`]). The
-/// limit also keeps the unanswered samples to about a megabyte, which is enough for one measurement of four hundred
-/// running containers. Samples beyond the limit are marked as late and wait.
+/// How far a sample's sequence number may be ahead of the oldest unanswered sample. Samples that are further ahead are
+/// marked as late and wait. The limit is needed because a broker detects duplicates only among the last
+/// `SEQUENCE_WINDOW` numbers. About half of that window is left for samples that are resent from disk after a restart
+/// ([`SEGMENT_SPAN_MAX`]). The value is enough to send one measurement of 400 containers at once (about a megabyte).
 pub const IN_FLIGHT_SPAN_MAX: u64 = 4000;
 
 const _: () = assert!(SEGMENT_SPAN_MAX + IN_FLIGHT_SPAN_MAX <= SEQUENCE_WINDOW);
@@ -83,7 +82,7 @@ impl Outbox {
             registered: sender.clone(),
             sender,
             // The sequence numbers continue after the highest one in `backlog`, so that they always increase. This
-            // holds even if earlier processes left those records under other producer ids.
+            // applies even if the records in `backlog` come from earlier runs with other producer ids.
             next_sequence: backlog.last_sequence() + 1,
             backlog,
             in_flight: BTreeMap::new(),
@@ -171,8 +170,7 @@ impl Outbox {
 
     /// Handles a new connection to a broker. [`ProducerLink`] has already logged which broker it is.
     fn connected(&mut self) {
-        // The number of lost samples is logged only now, because it has stopped growing: with a connection, the
-        // waiting samples can be sent and need not be dropped.
+        // Samples may have been dropped while there was no connection. Their count is final now, so it is logged.
         let lost = self.backlog.take_lost();
         if lost > 0 {
             warn!("{lost} samples were lost while no broker accepted them: there was no more room");
@@ -199,9 +197,8 @@ impl Outbox {
         }
     }
 
-    /// Switches to a new sender name (producer id), because another process sends under the current one too. All
-    /// records with the old name get the new name. The unanswered records are sent again under the new name, once all
-    /// replies for the old name have arrived.
+    /// Switches to a new producer id, because another process uses the current id too. All pending records get the new
+    /// id. Records that were already sent are sent again, after the outstanding replies have arrived.
     fn leave_name(&mut self) {
         let left = self.registered.clone();
         if !self.in_flight.values().any(|sent| sent.record.sender == left) {

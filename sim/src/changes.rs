@@ -61,9 +61,9 @@ impl Changes {
         !self.pending.is_empty()
     }
 
-    /// Asks one of the brokers to make a change to the cluster. `frail`, if set, is the broker whose disk is damaged
-    /// now and then. If there is such a broker, it is the only one that may be replaced, and at least three brokers
-    /// stay in the cluster. This ensures that the copies of a record are not lost on two disks at once.
+    /// Asks one of the brokers to make a change to the cluster. `frail` is the broker, if any, whose disk the
+    /// simulation damages. No second disk may then lose its records, so no other broker is replaced, and the cluster
+    /// keeps at least three brokers.
     pub fn ask(&mut self, change: Change, frail: Option<u64>, hosts: &mut [Host]) {
         // Changes run one after another, as a careful operator would make them. Moving a leader is harmless at any
         // time.
@@ -148,9 +148,9 @@ impl Changes {
         Ok(())
     }
 
-    /// Removes the machines of removed brokers, once the brokers have ended and no partition needs their votes.
-    /// If a machine was switched off to be replaced, but the replacement did not happen, restarts the machine.
-    /// Returns a description of the work that is still pending, if there is any.
+    /// Cleans up after membership changes. Drops the machine of a removed broker, once the broker has stopped and is no
+    /// longer a voter. Restarts any machine that was switched off for a replacement that did not happen. Returns a
+    /// description of the work that is still pending, if there is any.
     ///
     /// # Errors
     /// When a machine cannot be switched on.

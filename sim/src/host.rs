@@ -77,8 +77,8 @@ pub struct Site {
     pub gates: Gates,
     /// The deliberate bugs that this run includes.
     pub plants: Plants,
-    /// When brokers sync their logs to disk. A broker that acknowledges records before it syncs them only guarantees
-    /// that they survive `kill -9`. With such brokers, the simulation never cuts the power and never damages a disk.
+    /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
+    /// power or damages a disk, because the records are then only guaranteed to survive `kill -9`.
     pub fsync: Fsync,
 }
 
@@ -119,9 +119,9 @@ pub struct Host {
     pub is_scrapped: bool,
     /// The last reason why the broker failed to start, if it ever did.
     pub refusal: Option<String>,
-    /// Whether the machine lost power and its broker has not served clients since. Each log has a file `committed` that
-    /// names its last acknowledged entry. This file is synced only from time to time, so after a loss of power it may
-    /// name an older entry. If the log then loses its last entries, it cannot detect the loss.
+    /// Whether the machine lost power and its broker has not served clients since. In this state, the broker may not
+    /// notice if a log loses its last entries. It detects such a loss with the file `committed`, which may be out of
+    /// date after a power loss.
     pub has_old_notes: bool,
     /// The number of crashes so far. It makes the random effects of each crash different.
     crashes: u64,

@@ -14,9 +14,8 @@ use aklight_store::transport::Kind;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Plants {
     /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
-    /// before they are synced. This affects the log's segments and the file `committed`, which names the last
-    /// acknowledged entry. (If that file were synced correctly, the broker would detect the loss by itself and not
-    /// continue.)
+    /// before they are synced. The bug also affects the file `committed`, which names the last acknowledged entry.
+    /// Otherwise that file would reveal the lost records after a crash, and the broker would not continue.
     pub early_sync: bool,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
     pub forgotten_vote: bool,
@@ -24,11 +23,11 @@ pub struct Plants {
     pub restored_backup: bool,
     /// Two messages of a stream of records are swapped.
     pub swapped_messages: bool,
-    /// The network drops a command for the leader of the metadata's Raft group, and repeats the answer to an earlier
-    /// command. So consumers' offsets are reported as stored although they are not.
+    /// The network drops a request to change the metadata, and replies with the answer to an earlier request. So
+    /// consumers' offsets are reported as stored although they are not.
     pub replayed_answers: bool,
-    /// A request to a leader for the end offset of a partition gets the answer to an earlier request. So a reader may
-    /// see an older state than other readers have already seen.
+    /// A broker that asks the leader where a partition ends gets an old answer. So a reader may miss records that other
+    /// readers have already seen.
     pub old_ends: bool,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
     pub hasty_retention: bool,

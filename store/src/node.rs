@@ -429,9 +429,9 @@ impl Foundation<'_> {
                     group.may_lead(false);
                     break (log, machine, group);
                 }
-                // Applying the entries found damage. Opening the log had missed it, because opening skips closed
-                // segments that have an intact index. The log is now opened again with the damage known, so that the
-                // lost entries are fetched from other brokers.
+                // The log is damaged. This was not noticed when it was opened, because opening does not read every
+                // segment. The next opening reports the damage that was just found, and the lost entries are then
+                // fetched from other brokers.
                 Err(error) if log.has_found_damage() && !self.peers.others().is_empty() => {
                     tracing::warn!(%error, "the log is damaged: opening it again to repair it");
                     log.close();
@@ -448,11 +448,10 @@ impl Foundation<'_> {
     }
 }
 
-/// Returns how a partition's Raft group starts if this broker has no entries of the partition. Normally the group is
-/// created with the same members as the metadata's group. The first member in the list becomes the first leader, so the
-/// list is rotated by the partition number to spread the leaders over the brokers. In two cases the partition's group
-/// already exists, and this broker joins it: when this broker also joins the metadata's group, and when it began as a
-/// cluster of one that has since gained other voters.
+/// Decides whether this broker creates or joins the Raft group of a partition for which it has no entries. It joins if
+/// it was added to an existing cluster, or if it began alone and the cluster has grown since. Otherwise it creates the
+/// group with the same members as the metadata's group. The first member becomes the leader, so the member list is
+/// rotated for each partition to spread the leaders over the brokers.
 fn begin_partition(id: PartitionId, metadata: &Begin, voters: &[BrokerId]) -> Begin {
     match metadata {
         Begin::With(members)

@@ -44,15 +44,15 @@ impl Stamp {
         Self { clock, last_us: AtomicU64::new(0), agreed_us: AtomicI64::new(ALONE) }
     }
 
-    /// Makes all further timestamps later than `stored_us`, the timestamp of a stored record, unless `stored_us` is too
-    /// far ahead of the current time (see [`Self::now_us`]).
+    /// Takes the timestamp of a stored record, and ensures that new timestamps come after it. A timestamp that is too
+    /// far in the future has no lasting effect (see [`Self::now_us`]).
     pub fn see(&self, stored_us: u64) {
         self.last_us.fetch_max(stored_us, Ordering::Relaxed);
     }
 
-    /// Returns the current time in microseconds since the Unix epoch. [`Self::next_us`] always continues after the last
-    /// issued timestamp, even if that timestamp is far in the future. `now_us` resets such a timestamp to the current
-    /// time, so call `now_us` before `next_us`.
+    /// Returns the current time in microseconds since the Unix epoch. If the last issued timestamp is far in the
+    /// future, also resets it to the current time. Call this before [`Self::next_us`], which would otherwise continue
+    /// from that future timestamp.
     pub fn now_us(&self) -> u64 {
         let agreed_us = self.agreed_us.load(Ordering::Relaxed);
         let now_us = match agreed_us {
@@ -113,8 +113,8 @@ impl Stamp {
         let mut all: Vec<_> = others.iter().copied().map(off).chain([own]).collect();
         all.sort_unstable();
         let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
-        // With an even number of clocks there are two median values, and it is not known which is right.
-        // So any time between the two is accepted. In a cluster of two brokers, each keeps its own time.
+        // An even number of clocks has two middle values, and any time between them counts as the median. So in a
+        // cluster of two brokers, each broker keeps its own time.
         let [lower, upper] = middle;
         let agreed = own.clamp(lower, upper);
         self.agreed_us.store(if others.is_empty() { ALONE } else { agreed }, Ordering::Relaxed);
@@ -150,8 +150,8 @@ mod tests {
         assert_eq!(stamp.follow_us(now + DAY_US, now), now + 1);
         assert_eq!(stamp.follow_us(now, now + DAY_US), now);
         assert_eq!(stamp.follow_us(now - DAY_US, now + DAY_US), now);
-        // The time of the partition's newest record (the second argument) is trusted if it is a minute ahead of the
-        // clock, or days behind it.
+        // The second argument is the time of the partition's newest record. If it is only a minute ahead of the clock,
+        // the next timestamp comes right after it. If it is days behind, the next timestamp is `now`.
         assert_eq!(stamp.follow_us(now, now + 60_000_000), now + 60_000_001);
         assert_eq!(stamp.follow_us(now, now - 3 * DAY_US), now);
     }

@@ -142,9 +142,8 @@ impl Writer {
         let share = self.expected_bytes / self.batches.len();
         let batch = &mut self.batches[partition.0 as usize];
         if batch.body.is_empty() {
-            // Reserve this partition's equal `share` of `expected_bytes`. If its previous batch (size in `rooms`) was
-            // larger, reserve that size instead, up to `expected_bytes`, because a client that sent many records to a
-            // partition usually continues to do so.
+            // A client that sent many records to a partition usually continues to do so. The size of the new batch is
+            // therefore estimated from the size of the partition's previous batch (`rooms`).
             let room = self.rooms[partition.0 as usize].min(self.expected_bytes).max(share);
             batch.body.reserve(room + room / 8);
             batch.topics_are_full = topics_of(&self.store, partition).is_some_and(Topics::are_full);
@@ -233,10 +232,8 @@ fn topics_of(store: &Store, partition: PartitionId) -> Option<&Topics> {
 }
 
 async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
-    // The semaphore `inflight` is the memory budget for batches. A request for more permits than it has (`all`) would
-    // never be granted. So a batch that is larger than the budget requests exactly `all`. Only a small budget can be
-    // exceeded in this way: a batch is barely larger than the protocol lines that it came from, and the budget holds at
-    // least four lines of maximum length.
+    // The semaphore `inflight` is the memory budget for batches. A request for more than the whole budget (`all`) would
+    // wait forever, so the request is capped at `all`. A batch can be that large only if the budget is small.
     let all = permits(store.inflight_bytes_max);
     match store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await {
         Ok(permit) => permit,

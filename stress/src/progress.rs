@@ -6,8 +6,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::machine;
 
-/// How often a plain line is written, in milliseconds. This is rare enough for a log and frequent enough to show that
-/// the run continues.
+/// How often a progress line is written if stderr is not a terminal, in milliseconds. This is rare enough for a log and
+/// frequent enough to show that the run continues.
 const LINE_EVERY_MS: u64 = 5_000;
 
 /// The minimum time in milliseconds over which the CPU usage is measured. Over shorter times the figure varies too

@@ -253,8 +253,8 @@ fn said(bytes: &[u8]) -> anyhow::Result<Option<(Said<'_>, usize)>> {
     Ok(Some((found, head)))
 }
 
-// Parses `<subject> <sid> [reply] <bytes>`, and the body after that line. `head` is the position after the line, and
-// `skip` is the number of bytes of headers before the body.
+// Parses a NATS message. `line` holds its first line, `<subject> <sid> [reply] <length>`. The rest of the message
+// begins at `bytes[head]`: first `skip` bytes of headers, then the body.
 fn message<'a>(
     line: &'a [u8],
     skip: usize,
@@ -286,8 +286,8 @@ struct NatsPublisher {
     load: Arc<Load>,
     share: Share,
     way: Nats,
-    // `heads` holds the lines `PUB subject reply bytes` of all topics, one after another. `ends` holds the position at
-    // which each line ends.
+    // `heads` holds one NATS command line (`PUB <subject> <reply> <bytes>`) for each topic, back to back. `ends` holds
+    // the position at which each line ends.
     heads: Vec<u8>,
     ends: Vec<usize>,
     sent: u64,

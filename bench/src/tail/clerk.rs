@@ -13,8 +13,8 @@ use crate::server::Fleet;
 use crate::usage::disk_bytes;
 use crate::work::float;
 
-/// The interval, in seconds, between scans of the broker's folder. A scan rarely misses a segment, because
-/// retention runs only every ten seconds and a segment usually exists for longer than one interval.
+/// The interval, in seconds, between scans of the broker's folder for segments. Retention deletes segments only every
+/// ten seconds, so few are deleted before a scan has seen them.
 const FOLDER_EVERY: usize = 5;
 
 /// The figures of one second of a run.

@@ -82,8 +82,8 @@ impl Crowd {
         self.receivers[..readers].iter().map(|receiver| receiver.records).min().unwrap_or(0)
     }
 
-    /// Sends and receives once. If `is_sending` is set, sends records until the slowest subscriber is `window` records
-    /// behind. Then reads records for the first `readers` subscribers, and waits if nothing was sent or received. Calls
+    /// Runs one round of sending and receiving, and waits if there is nothing to do. If `is_sending` is set, sends
+    /// until the slowest subscriber is `window` records behind. Only the first `readers` subscribers receive. Calls
     /// `tell` with the latency of each record that the first subscriber receives.
     ///
     /// # Errors

@@ -61,9 +61,8 @@ pub fn silence(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn connect(stage: &Stage<'_>, fleet: &Fleet<'_>, number: usize) -> anyhow::Result<Sender> {
-    // Offsets may have gaps after a retry, because unacknowledged records may have been stored too. The publisher
-    // treats a gap as an error if it is the only connection that sends records. `step` is the number of sending
-    // connections, so 2 turns that check off.
+    // Pretend that two connections share the load (`step: 2`), so that the publisher accepts gaps in the acknowledged
+    // offsets. Gaps can occur after a retry, because unacknowledged records may have been stored too.
     let share = Share { first: 0, step: 2 };
     let publisher = stage.way.publisher(&stage.load, share);
     Sender::connect_for(fleet.address(number), publisher, PATIENCE_MS)

@@ -108,8 +108,8 @@ fn until_killed(sender: &mut Sender, window: u64, enough: u64, pid: u32) -> anyh
     if killer.join().map_or(true, |killed| killed.is_err()) {
         bail!("the server could not be killed: {broken:#}");
     }
-    // The error `broken` may come from a write to the killed server. Answers that the server sent before it died may
-    // still be unread.
+    // Read the answers that the server sent before it died. Some may be left, because a write can fail (`broken`)
+    // before everything is read.
     let mut last = broken;
     while is_broken(&last) {
         match sender.receive() {

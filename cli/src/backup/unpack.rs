@@ -224,8 +224,8 @@ fn move_all(
 }
 
 /// Changes the owner of the restored files to the owner of `dir`, because root may restore data for a service that runs
-/// as another user. If the process may not change the owner, the files are left as they are. This is the case in a
-/// container, but there the same user restores the data and starts the service.
+/// as another user. Does nothing if the process lacks the permission. That is harmless in a container, where one user
+/// both restores the data and runs the service.
 fn give_to_owner_of(dir: &Path, path: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(dir)?;
     let is_ours = |path: &Path| {

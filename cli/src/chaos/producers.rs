@@ -153,9 +153,8 @@ impl ProducerTask {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
                 leaves |= self.take(&reply, owed)?;
             }
-            // When the producer `leaves` this broker, it first waits for the outstanding answers (`owed`), so that
-            // fewer records have an unknown outcome. It then connects to another broker. If it uses PRODUCE_ONCE, it
-            // sends its unanswered records again there.
+            // `leaves` means that the producer wants to disconnect from this broker. It first waits for the outstanding
+            // answers (`owed`), so that fewer records have an unknown outcome.
             leaves |= self.course.is_at(Stage::Draining);
             if leaves && owed.is_empty() {
                 return Ok(());

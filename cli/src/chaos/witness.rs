@@ -16,8 +16,8 @@ use aklight_common::wire::Reply;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Term};
 use aklight_oracle::{Counts, Event, Limits, Once, Oracle, Outcome, RecordId, Seen, Violation};
 
-/// The number of topics to which records are sent. Topics are numbered, and a consumer follows all of them, the even
-/// ones or the odd ones.
+/// The number of topics to which records are sent. Each consumer reads either all topics, or only the even-numbered
+/// ones, or only the odd-numbered ones.
 pub const TOPICS: u16 = 16;
 
 /// The maximum time, in seconds, that the cluster may take to recover after the last fault. By then, the cluster must

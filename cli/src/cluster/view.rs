@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use crate::output::printable;
 
-/// A replica is reported as caught up when its lag behind the leader falls below this number of log entries. Changes
-/// below this limit are not reported, because small lags come and go all the time under load.
+/// A replica is reported as caught up when its lag behind the leader falls below this number of log entries. Smaller
+/// lags are ignored, because they are normal under load.
 const BEHIND_NOTED: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.

@@ -177,9 +177,8 @@ impl Usage {
         (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
     }
 
-    /// Returns how long the next sample may take to arrive. This is the longer of two times: `usual_ms`, and
-    /// `INTERVALS_MISSED` times the measuring interval. For a source that measures every second, `usual_ms`
-    /// is longer.
+    /// Returns how long the next sample may take to arrive. This is normally `usual_ms`. A source that measures rarely
+    /// gets longer: a few of its measuring intervals.
     pub fn patience_ms(&self, usual_ms: u64) -> u64 {
         usual_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }
@@ -191,8 +190,8 @@ impl Usage {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
-        // `self.pace` names the metric with the shortest interval, which determines when the next sample is due. If
-        // samples of that metric stop arriving, another metric becomes `self.pace`.
+        // The most frequently measured metric determines when the next sample is due. Its name is kept in `self.pace`.
+        // If its samples stop, another metric takes its place.
         let ts = payload.ts();
         let is_old = ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.pace_ts;
         let is_needless = interval_ms >= self.interval_ms
@@ -415,8 +414,8 @@ impl Container {
         self.numbers.get(&metric)?.get().map(|(value, _)| *value)
     }
 
-    /// Returns the description, the newest value and the limit of each metric in the map `numbers`. These are the
-    /// metrics that are not stored in other fields. A limit of 0 means none.
+    /// Returns (description, newest value, limit) for each metric that has no field of its own in this struct. The
+    /// limit is 0 if the metric has no limit.
     pub fn numbers(&self) -> impl Iterator<Item = (About, f64, f64)> {
         let known = |(metric, newest): (&Metric, &Newest<(f64, f64)>)| {
             newest.get().map(|(value, limit)| (metric.about(), *value, *limit))

@@ -69,9 +69,8 @@ pub struct Model {
 impl Model {
     /// Adds `messages`, which holds the newest stored record of each topic. Records of removed containers are skipped.
     ///
-    /// The descriptions of containers are added after all samples. Otherwise a container could be dropped
-    /// before its samples are added: a container without samples counts as hidden, and hidden containers are
-    /// dropped first when there are too many.
+    /// Samples are added before the descriptions of containers, because containers without samples are the first to be
+    /// dropped when there are too many.
     pub fn take_stored(&mut self, messages: &[Message], now_ms: u64) {
         let of_container = |message: &Message| match Subject::of(message.topic.as_str()) {
             Some(Subject::Info(key)) => Some((key, true)),
@@ -230,9 +229,9 @@ impl Model {
     }
 }
 
-/// `all` is a map of containers or hosts. If it has at least `2 * kept` entries, shrinks it to `kept` entries. The
-/// entries with the highest rank remain. Entries are ranked first by whether they are shown, then by whether they are
-/// running, and then by the arrival time of their newest sample. Returns how many of the dropped entries were shown.
+/// Shrinks a map of containers or hosts to its `kept` highest-ranked entries, once it has grown to twice that size.
+/// `rank` returns the tuple (is shown, is running, arrival time of the newest sample). Returns how many of the dropped
+/// entries were shown.
 fn make_room<K: Clone + Ord, V>(
     all: &mut BTreeMap<K, V>,
     kept: usize,

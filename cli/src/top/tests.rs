@@ -192,8 +192,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
         [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
     {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
-        // `store` gives the app a record from the broker's log, for which it knows the time of measurement but no time
-        // of arrival. So only the live records below (`hear`) can show that the machine's clock is wrong.
+        // The app detects a wrong clock by comparing a sample's timestamp with its time of arrival. That time is
+        // unknown for a stored record (`store`), so the test also sends live records (`hear`).
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {

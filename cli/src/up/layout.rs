@@ -82,9 +82,8 @@ impl Layout {
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
         let count = match highest {
-            // A cluster has an odd number of brokers. So if the highest existing folder has an even number, the folder
-            // of the last broker is missing. The broker without a folder is started anyway, and its error message tells
-            // the user what to do.
+            // A cluster has an odd number of brokers. So if the last folder is, say, `broker2`, then `broker3` is
+            // missing. That broker is started anyway, because its error message tells the user what to do.
             Some(highest) => {
                 let held = highest + usize::from(highest % 2 == 0);
                 refuse_other(&data, held, wanted)?;

@@ -37,8 +37,8 @@ impl Source {
         self.tests.iter().map(|module| format!("{home}/{module}")).collect()
     }
 
-    /// Returns every use of one of `names`, with its line. A name is a path such as `std::fs`, in
-    /// the code or in an expanded `use` tree.
+    /// Returns each occurrence of the paths in `names`, with its line number. A path such as `std::fs` is also found in
+    /// `use std::{fs, io}`.
     pub fn finds(&self, names: &[&str]) -> Vec<(usize, String)> {
         let mut found: Vec<(usize, String)> = Vec::new();
         for name in names {

@@ -12,15 +12,14 @@ pub const PORT_DEFAULT: u16 = 7000;
 /// (it waits 1 s, then 2 s), but are short enough that the client soon tries the next broker.
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
-/// How long the client waits for the first reply on a connection. A broker without a leader replies
-/// `unavailable` after five seconds, so the timeout must be longer than that. It is shorter than the
-/// timeout of later replies, so that the client loses little time on a broker that accepts connections
-/// but does not reply. Such a broker is stopped, or is waiting for its peers.
+/// How long the client waits for the first reply on a connection. A broker without a leader replies `unavailable` after
+/// five seconds, so the timeout must be longer than that. It is not much longer, because a broker that is suspended or
+/// waiting for its peers accepts connections but does not reply.
 pub const GREETING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
-/// How long the client waits for a reply. A broker that cannot serve a request replies `unavailable` within six
-/// seconds, so the timeout must be longer than that. If a connection is silent for this long, the client checks whether
-/// the broker is alive. The client therefore soon leaves a broker that is stopped or cut off.
+/// How long the client waits for a reply. It must be more than six seconds, because a broker may take that long to
+/// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
+/// alive.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The configuration with which every type of client in this module is created.

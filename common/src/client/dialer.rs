@@ -46,16 +46,16 @@ impl Dialer {
         }
     }
 
-    /// Notes that the broker serves requests of this client. The count of failed connections stays unchanged. Call
-    /// `proved` to reset it as well.
+    /// Notes that the current broker is serving this client. Unlike `proved`, this does not reset the count of failed
+    /// connections.
     pub(crate) fn serves(&mut self) {
         if let Some(broker) = self.brokers.get(self.next) {
             tell(self.telling.serves(broker));
         }
     }
 
-    /// Notes that the broker did more than accept the client (for example, it stored or sent a record), and resets the
-    /// count of failures.
+    /// Resets the count of failed connections. Call this when the broker has done real work, such as storing or sending
+    /// a record. Merely accepting the connection is not enough.
     pub(crate) fn proved(&mut self) {
         self.serves();
         self.failures = 0;

@@ -47,10 +47,10 @@ pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// How long a broker may keep answering a record with `unavailable` before the client tries another broker. The time is
-/// measured from the first `unavailable`. The limit is longer than an election (a second or two), during which no other
-/// broker could help either. A broker may wait five seconds for a leader before each `unavailable`. The client then
-/// switches brokers after the second one.
+/// The client tries another broker if a record is still answered with `unavailable` this long after the first such
+/// answer. The limit is longer than an election (a second or two), because no other broker could help during an
+/// election either. If the broker takes its full five seconds for each answer, the client switches at the second
+/// answer.
 const STUCK_MS_MAX: u64 = 3_000;
 
 /// The error when no record can be added, because the unanswered records have reached their maximum number or total
@@ -329,8 +329,8 @@ impl Pipeline {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
-        // `self.stuck` holds the sequence number of the first refused record, and the time of that refusal. Timing one
-        // record is enough, because the broker answers the other records with `unavailable` too.
+        // Only the first refused record is timed, because the broker refuses the other records too. `self.stuck` holds
+        // its sequence number and the time at which it was first refused.
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;

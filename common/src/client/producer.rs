@@ -126,8 +126,8 @@ impl Producer {
             if let Some(receipt) = self.try_enqueue(topic, key, payload) {
                 return receipt;
             }
-            // `room` signals that another record may fit. Only the holder of the lock `gate` waits for it, so this call
-            // cannot consume a signal that another caller needs.
+            // `room` signals that another record may fit. The lock `gate` lets only one caller wait here at a time, so
+            // callers cannot take each other's signals.
             self.shared.room.notified().await;
         }
     }

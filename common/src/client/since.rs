@@ -17,9 +17,9 @@ use crate::{Offset, Pattern};
 const LOOK_RECORDS: u64 = 31;
 
 impl Client {
-    /// Searches a partition for the first record whose time is `from_ms` or later, and returns its offset.
-    /// If there is none, returns an offset after the last matching record. `time_of` returns the time of a
-    /// record. A record without a time is treated as recent enough.
+    /// Returns the offset of the first record in a partition that matches `pattern` and has a time of `from_ms` or
+    /// later. If all matching records are older, returns an offset after them. `time_of` returns the time of a record.
+    /// A record without a time is treated as recent enough.
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -75,9 +75,9 @@ impl Halving {
         Some(Offset(self.low.0 + left / 2))
     }
 
-    /// Narrows the range after a search step. `looked` is the offset at which the step began to fetch records. If most
-    /// of the fetched records are older than the target time, `older` is the offset of the first fetched record.
-    /// Otherwise it is `None`.
+    /// Narrows the binary search after some records were fetched from the offset `looked`. If most of them are older
+    /// than the target time, `older` is the offset of the first one, and the search continues after it. If `older` is
+    /// `None`, the search continues before `looked`.
     fn note(&mut self, looked: Offset, older: Option<Offset>) {
         match older {
             Some(older) => self.low = older.next(),

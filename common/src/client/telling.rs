@@ -51,9 +51,9 @@ impl Telling {
 
     /// Notes that a broker accepted this client. Returns the line to log, if any.
     pub(crate) fn connected(&mut self, broker: &str) -> Option<Word> {
-        // A broker may accept a connection and still be unable to serve requests. So the connection is not logged yet
-        // if the client has just logged an outage (`outage_told`) or another connection (`change_told`), or if it has
-        // reconnected to the same broker (`at`). In these cases, logging waits until the broker has served a request.
+        // After recent trouble, a connection is logged only once the broker has served a request, because a failing
+        // broker may still accept connections. Trouble means that the client has just logged an outage or another
+        // connection, or that it is reconnecting to the same broker.
         if self.outage_told || self.change_told || self.at.as_deref() == Some(broker) {
             return None;
         }
@@ -88,8 +88,7 @@ impl Telling {
         }
         self.failures += 1;
         // An outage is logged only after every broker has been tried once. If the client was connected before
-        // (`self.at` is set), the loss of that connection was counted as a failure too, so one more failure is
-        // required.
+        // (`self.at`), one of the `failures` is just the loss of that connection, so one more is needed.
         let enough = self.brokers + usize::from(self.at.is_some());
         if self.outage_told || self.failures < enough {
             return None;

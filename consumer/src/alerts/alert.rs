@@ -24,7 +24,7 @@ pub enum Sense {
     #[default]
     Value,
     /// A value that the rule tests for equality, as in `health == unhealthy`. Messages show only the text
-    /// that the value is compared with (`unhealthy`), because the number in `value` would add nothing.
+    /// (`unhealthy`), and not the alert's numeric `value`, which would add nothing.
     Equality,
     /// The amount by which a counter grew.
     Growth,
@@ -158,7 +158,7 @@ impl Alert {
 
     /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object, like every
     /// payload that AKLight itself writes. `state` is the state that the rule keeps for the topic. `messages` holds the
-    /// unique names (references) of the unsent messages about the alert.
+    /// unique names of the unsent notifications about the alert.
     #[must_use]
     pub fn record_payload(
         &self,

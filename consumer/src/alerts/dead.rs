@@ -191,8 +191,8 @@ mod tests {
         let mode = std::fs::metadata(dead.path()).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(dead.take().expect("taken"), [letter("one"), letter("two")]);
-        // The consumer continues to append dead letters while `alerts retry` runs. If that command is killed, its next
-        // run starts with the letters that the killed run had taken.
+        // Simulate an `alerts retry` that is killed after taking two dead letters (undelivered messages). Its next run
+        // must get the same two, although the consumer has appended a third.
         dead.append(&letter("three")).expect("appended");
         assert_eq!(dead.take().expect("taken again"), [letter("one"), letter("two")]);
         dead.forget_taken().expect("forgotten");

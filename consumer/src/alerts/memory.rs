@@ -32,10 +32,9 @@ pub const GROUP_MAX: usize = 50;
 /// the consumer judges no samples until half of the records are stored. At the limit, the records take a few
 /// megabytes of the state file.
 ///
-/// The consumer checks this limit before each sample and before each search for missing samples. So the records that
-/// the last sample or search creates may exceed the limit, by at most one record for each pair of topic and rule. After
-/// a crash, the waiting records are sent again, and the broker must recognize the repeats by their sequence numbers.
-/// The broker can do so, because it remembers twice as many sequence numbers as this limit.
+/// The limit is half the number of sequence numbers that the broker remembers, so the broker recognizes waiting records
+/// that are sent again after a crash. The margin is needed because the limit is checked only before a sample is judged
+/// or missing samples are searched for. That step can still add one record for each pair of topic and rule.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
@@ -135,10 +134,9 @@ pub struct Notice {
     /// when this message cannot be delivered for a while.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
-    /// The reference of the message, a text that identifies it and must never change. This field is normally empty, and
-    /// [`Self::reference`] computes the text from the message's id and the time of its first alert. But that time may
-    /// change when another consumer takes over the message, or when its alerts are updated before it is sent. In these
-    /// two cases, the original text is stored here.
+    /// The unique name of the message, which must never change. Normally this field is empty, and [`Self::reference`]
+    /// computes the name from the message's id and the time of its first alert. The name is saved here when that time
+    /// may change: when another consumer takes over, or when the alerts are updated before sending.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the message when it accepted it.
@@ -207,8 +205,8 @@ impl Notice {
     }
 
     /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts` is empty.
-    /// The copy keeps the unique name (reference) of the original. That name contains `consumer`, the id of the sending
-    /// consumer.
+    /// The copy keeps the original's `reference`, a unique label. `consumer` is the sender's id, which is part of that
+    /// label.
     #[must_use]
     pub fn telling(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
@@ -354,9 +352,8 @@ impl Memory {
         self.processed.retain(|(_, partition), offset| behind(partition, offset) < *most);
     }
 
-    /// Changes the name of a container. The entries for its alerts in `acknowledged` and in `stand_ins` (the fallback
-    /// channels that reported an alert) move to the new name. A mute that names the container is copied to the new
-    /// name. The original mute stays, so it also applies to any container that takes the old name.
+    /// Moves what is remembered about a container's alerts to the container's new name. Mutes are copied instead of
+    /// moved, so they also apply to any container that takes the old name.
     pub fn rename(&mut self, from: &Container, to: &Container) {
         for acknowledged in &mut self.acknowledged {
             if let Some(topic) = from.renamed(&acknowledged.topic, to) {

@@ -76,9 +76,9 @@ impl Record {
     /// Converts the record to an alert, so that people can be told of it.
     fn alert(&self) -> Alert {
         let kind = if self.state == "firing" { Kind::Fired } else { Kind::Resolved };
-        // The state `pending` means here that the previous alert is over and a new one may follow: the value is beyond
-        // the limit again, but not yet for long enough to fire. People must still be told that the previous alert is
-        // over. That message omits the record's value and times, because they belong to the new alert.
+        // `pending` means here that one alert has ended and the value is beyond the limit again, but not yet for long
+        // enough to fire. People are told only of the end. The message omits the record's value and times, because they
+        // describe the next alert.
         let is_again = self.state == "pending";
         Alert {
             kind,
@@ -115,9 +115,9 @@ impl Engine {
         awaiting.map(|rule| rule.pattern.clone()).collect()
     }
 
-    /// Continues where another consumer with the same id stopped. This consumer sends the messages that the other one
-    /// left unsent (see `engine::untold`). This consumer may also have unsent messages of its own, from when it was
-    /// last active. It sends those only if the broker's log shows them as still pending (see `engine::outdated`).
+    /// Continues where another consumer with the same id stopped. The messages that it left unsent are sent now (see
+    /// `engine::untold`). This consumer's own unsent messages may be outdated by now, so they are sent only if the
+    /// broker still lists them as pending (see `engine::outdated`).
     pub fn adopt(&mut self, left: &Left, now_ms: u64) {
         self.parts.book.forget_states();
         let messages = Messages::read(&self.parts.memory.consumer, &left.deliveries);
@@ -130,9 +130,8 @@ impl Engine {
         memory.acknowledged.clear();
         memory.stand_ins.clear();
         memory.mutes.clear();
-        // Users' actions, such as muting an alert, are applied before the descriptions of containers (`left.infos`). A
-        // description may say that a container was renamed, and the mutes must already be known so that they can be
-        // extended to the new name.
+        // Apply users' actions, such as mutes, before the descriptions of containers (`left.infos`). If a description
+        // then shows a rename, the container's mutes can be extended to its new name.
         for message in &left.actions {
             match Action::parse(&message.payload, None) {
                 Ok(Action::Acknowledge { .. }) | Err(_) => {}
@@ -182,8 +181,8 @@ impl Engine {
             let sample_ms = record.sample_ts.unwrap_or(at_ms);
             let phase = match record.state.as_str() {
                 "firing" => Phase::Firing { since_ms, said_ms: at_ms },
-                // `Phase::Pending` uses the clock of the measured machine, but `since_ms` comes from the consumer's
-                // clock. So the time spent pending (`at_ms - since_ms`) is subtracted from the sample's timestamp.
+                // Convert `since_ms` from the consumer's clock to the measured machine's clock, which `Phase::Pending`
+                // uses. `at_ms` and `sample_ms` are about the same moment on these two clocks.
                 "pending" => {
                     Phase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
                 }

@@ -87,8 +87,8 @@ impl Engine {
     }
 
     /// Returns the partitions in which the broker would resend records that this consumer has already processed.
-    /// `positions` holds the offsets from which the broker is going to send. Each result consists of the partition, its
-    /// offset from `positions`, and the next offset that this consumer has to process.
+    /// `positions` holds the offset at which the broker will start in each partition. Each result is (partition, the
+    /// broker's start offset, the first unprocessed offset).
     #[must_use]
     pub fn behind(
         &self,
@@ -141,8 +141,7 @@ mod tests {
         assert!(backlog.take(ZERO, Offset(3)) && backlog.take(ZERO, Offset(4)));
         assert!(!backlog.take(ZERO, Offset(5)) && !backlog.is_over());
         backlog.tick();
-        // The consumer does not receive the records between offsets 6 and 12. So it skips past offset 9, where the
-        // backlog of this partition ends.
+        // This partition's backlog ends at offset 9. It must be over even if the received offsets jump from 6 to 12.
         assert!(backlog.take(ONE, Offset(6)) && !backlog.take(ONE, Offset(12)));
         assert!(backlog.is_over());
     }

@@ -162,14 +162,14 @@ impl Context {
     fn of(&self, container: &Container, now_ms: u64) -> Known {
         let Some(recent) = self.containers.get(container) else { return Known::default() };
         let fresh = |event: &&Event| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
-        // If a container ended before this consumer watched it, no event is known. Then `recent.failed`, which comes
-        // from the container's last `state` sample, says how it ended.
+        // There is no event if the container exited before this consumer began to watch it. In that case, its last
+        // `state` sample (`recent.failed`) says how it exited.
         let event = recent.event.as_ref().filter(fresh).or(recent.failed.as_ref());
         let (mut end, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
-            // `failed` comes from the container's last `state` sample. That sample may arrive after the `oom` event and
-            // before the `die` event. Until the `die` event arrives, only the sample contains the exit code.
+            // An `oom` event has no exit code, and the `die` event that has one may not have arrived yet. The exit code
+            // is then taken from the container's last `state` sample (`failed`).
             let failed = recent.failed.as_ref();
             let exit_code = event.exit_code.or(failed.and_then(|failed| failed.exit_code));
             let oom_killed = event.oom_killed || failed.is_some_and(|failed| failed.oom_killed);

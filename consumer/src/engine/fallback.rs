@@ -15,11 +15,10 @@ use crate::rules::machine::TopicState;
 use crate::rules::{Channel, Kind, Rule};
 
 impl Engine {
-    /// Reports the alerts of an undelivered message through a fallback channel. Uses the first channel in
-    /// `notice.fallback` that is set up and is not one of the rule's regular channels. If there is none, prints the
-    /// alerts on the console, unless the console is a regular channel of the rule. If several messages have the same
-    /// alerts and the same fallback channels, the alerts are reported only once. Returns the unique names (references)
-    /// of the new messages.
+    /// Reports the alerts of an undelivered message through a fallback channel, and returns the unique names of the new
+    /// messages. Uses the first channel in `notice.fallback` that is set up, or else the console. Channels that the
+    /// alert's rule notifies anyway are skipped. Messages with the same alerts and the same fallback channels cause
+    /// only one report.
     pub(super) fn fall_back(&mut self, notice: &Notice, now_ms: u64) -> BTreeSet<String> {
         let mut instead = BTreeSet::new();
         if notice.fell_back {
@@ -77,9 +76,9 @@ impl Engine {
         (!known).then(|| self.enqueue(destination, alert, rest.to_vec(), now_ms + 1, now_ms))
     }
 
-    /// Called when the message `notice`, which contains `alert`, could not be delivered. Returns whether another
-    /// channel must report the alert. A firing alert must be reported only if it still fires. The end of an alert must
-    /// be reported unless an earlier message about that alert is still waiting to be sent to the same destination.
+    /// Whether a fallback channel must report `alert`, after its message `notice` could not be delivered. A firing
+    /// alert is reported if it still fires. A resolved alert is reported unless the same recipient is still waiting for
+    /// an earlier message about it.
     fn is_news(&self, notice: &Notice, alert: &Alert) -> bool {
         if alert.kind != Kind::Resolved {
             let topic = Topic::new(&alert.topic).ok();
@@ -94,9 +93,8 @@ impl Engine {
         })
     }
 
-    /// Returns whether the fallback channel `channel` must report `alert`. Returns false only if the alert is resolved
-    /// and the channel has already reported its end. A channel that reports a firing alert is remembered, because that
-    /// channel must later report the alert's end as well.
+    /// Returns whether the fallback channel `channel` must report `alert`. It always must, unless that would report the
+    /// alert's end twice. If the alert is firing, the channel is remembered, so that it later reports the end too.
     fn stands_in(&mut self, alert: &Alert, channel: Channel) -> bool {
         let stand_ins = &mut self.parts.memory.stand_ins;
         let known = stand_ins.iter_mut().find(|it| it.is_of(alert) && it.channel == channel);
@@ -111,8 +109,8 @@ impl Engine {
         true
     }
 
-    /// For each firing alert in the undelivered message `notice`, stores the alert's state at the broker again. The new
-    /// record names the fallback channels that report the alert.
+    /// Tells the broker which fallback channels now report the alerts of the undelivered message `notice`. To do so, it
+    /// writes a new state record for each of these alerts that is still firing.
     fn restate_all(&mut self, notice: &Notice, now_ms: u64) {
         for alert in notice.alerts() {
             // `restate` takes a pattern. A topic is a valid pattern that matches only itself.

@@ -60,8 +60,8 @@ impl Engine {
         self.release(now_ms);
         self.commit_if(Unwritten::Soon, now_ms);
         self.tell(now_ms);
-        // If `tell` has printed messages on the console, write the state file again, so that the file no longer lists
-        // them as unsent. Only urgent changes (`AtOnce`) cause this second write; ordinary samples do not.
+        // `tell` may have printed messages on the console, which counts as an urgent change (`AtOnce`). The state file
+        // is then written again, so that it no longer lists them as unsent.
         self.commit_if(Unwritten::AtOnce, now_ms);
         if self.complaints.contains(&Complaint::File) {
             return Vec::new();
@@ -79,8 +79,8 @@ impl Engine {
         self.recorded()
     }
 
-    /// Returns the processed records that may now be acknowledged. A processed record may be acknowledged once the
-    /// broker has stored all alert records that the processing produced.
+    /// Returns the incoming records that may now be acknowledged. A record may be acknowledged once it is processed and
+    /// the broker has stored all alerts that it caused.
     pub fn recorded(&mut self) -> Vec<Processed> {
         let first = self.parts.memory.announcements.front().map(|first| first.sequence);
         let is_recorded = |(before, _): &mut (u64, Newest)| first.is_none_or(|at| at >= *before);

@@ -113,13 +113,12 @@ pub struct Engine {
     backlog: Backlog,
     units: HashMap<Topic, String>,
     broken: HashMap<Topic, u64>,
-    /// For each partition, the newest record that is processed but not acknowledged yet. These records move to the
-    /// field `unrecorded` below when that field is empty. There they wait until the broker has stored the alerts that
-    /// they caused.
+    /// For each partition, the newest record that is processed but not acknowledged yet. A record is acknowledged only
+    /// after the broker has stored the alerts that it caused (see `unrecorded`).
     unacknowledged: Newest,
-    /// A sequence number, and each partition's newest processed record as saved in the state file. These records are
-    /// acknowledged only after the broker has stored all alert records below that number. Otherwise a consumer that
-    /// takes over would skip the processed records but not find the alerts that they caused.
+    /// The processed records (the newest of each partition) that cannot be acknowledged until the broker has stored
+    /// their alerts. Otherwise a consumer that takes over would miss these alerts. The `u64` is the sequence number
+    /// that follows the last of these alerts.
     unrecorded: Option<(u64, Newest)>,
     /// The ids of the unfinished messages that were handed to a sending task.
     handed: HashSet<u64>,
@@ -146,8 +145,8 @@ impl Engine {
         let of_file: Vec<_> = parts.book.rules().iter().map(|rule| Rule::clone(rule)).collect();
         parts.book.replace(rules::together(&of_file, &parts.memory.rules));
         for labels in std::mem::take(&mut parts.memory.labels) {
-            // `book.label` adds the rules that a container's labels define. It returns the mistakes in the labels.
-            // These are ignored here, because they were reported when the labels first arrived.
+            // Add the rules that a container's labels define. Any errors in the labels are ignored here, because they
+            // were reported when the labels first arrived.
             parts.book.label(labels, now_ms);
         }
         for Standing { rule, topic, state } in std::mem::take(&mut parts.memory.standings) {
@@ -214,9 +213,8 @@ impl Engine {
             _ if topic.as_str() == actions::TOPIC => self.act(payload, waited, now_ms),
             // The sample is ignored, because it was measured under a name that its container no longer has.
             (Ok(_), Some(About::Sample(container, _))) if self.names.is_left(&container) => {}
-            // A delayed sample is ignored if a user has removed the sample's machine from monitoring. The sample may
-            // have been measured before the removal and still arrive after the record of the removal, because the two
-            // are in different partitions.
+            // A user has removed this machine from monitoring, so its delayed samples are ignored. They can arrive
+            // after the record that announces the removal, because they are in a different partition.
             (Ok(sample), Some(About::Sample(container, _)))
                 if sample.waited && self.forgotten.contains(&container.producer) => {}
             (Ok(sample), Some(About::Info(container))) => {
@@ -308,8 +306,8 @@ impl Engine {
             Event::Delivered { id, arrived } => {
                 self.handed.remove(&id);
                 let known = self.parts.memory.notices.iter().find(|notice| notice.id == id);
-                // If the message (`notice`) has a `sid`, the id that the delivery service gave it, then
-                // `Event::Accepted` has already reported the status `sent`. It is not reported again.
+                // The status `sent` must not be reported twice. It was already reported if the message (`notice`) has
+                // an id from the delivery service (`sid`).
                 if arrived || known.is_some_and(|notice| notice.sid.is_none()) {
                     let status = if arrived { "delivered" } else { "sent" };
                     self.report(id, status, json!({}), now_ms);
@@ -395,9 +393,9 @@ impl Engine {
                 self.follow_all(&verdicts, now_ms);
             }
         }
-        // `end_stopped` ends the alerts of related topics that get no more samples while `topic` still does. Delayed
-        // samples (`waited`) are not used for this check, because one topic may be far ahead of another while the
-        // consumer catches up on stored records.
+        // If a related topic, such as another metric of this container, has fallen silent, its alerts end. The check is
+        // skipped for a delayed sample (`waited`): while the consumer catches up on stored records, a topic may seem
+        // silent only because it lags behind.
         if !sample.waited {
             let verdicts = self.parts.book.end_stopped(topic, now_ms);
             self.follow_all(&verdicts, now_ms);

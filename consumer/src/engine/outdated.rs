@@ -20,9 +20,9 @@ use super::untold::Messages;
 use crate::alerts::{Announcement, Destination};
 
 impl Engine {
-    /// Discards the messages that another consumer with the same id has already handled. This consumer may also have
-    /// records about alerts or messages that the broker has not stored yet. Each is updated to match what the broker's
-    /// log says about that alert or message.
+    /// Called when this consumer takes over from another one with the same id. Discards the notifications that the
+    /// other consumer has already handled. Also updates this consumer's unsent records, so that they do not contradict
+    /// what the broker's log now says.
     pub(super) fn drop_outdated(&mut self, left: &Left, messages: &Messages) {
         let memory = &mut self.parts.memory;
         let consumer = memory.consumer.clone();
@@ -47,8 +47,8 @@ impl Engine {
     }
 }
 
-/// Returns what a record is about. For an alert record, returns the record's topic. For a record about a notification
-/// message, returns the message's unique name, which is the payload's field `reference`.
+/// Returns a key for the alert or the notification that a record is about. The key of an alert is the record's topic.
+/// The key of a notification is its unique name, from the payload's field `reference`.
 fn subject(topic: &str, payload: &str) -> Option<String> {
     if topic.starts_with("alerts/") {
         return Some(topic.to_owned());
@@ -57,9 +57,8 @@ fn subject(topic: &str, payload: &str) -> Option<String> {
     record["reference"].as_str().map(str::to_owned)
 }
 
-/// Returns a new payload for an unsent record. The record describes an alert or a message, and the broker's log says
-/// nothing about that alert or message. An alert gets the state `ok`. A message that was still waiting gets the status
-/// `failed`.
+/// Rewrites the payload of an unsent record so that it closes the alert or message that it describes. An alert becomes
+/// `ok`, and a waiting message becomes `failed`. Used when the broker's log has no record of that alert or message.
 fn untold(announcement: &Announcement) -> String {
     let Ok(mut record) = serde_json::from_str::<Value>(&announcement.payload) else {
         return announcement.payload.clone();

@@ -103,8 +103,8 @@ impl Engine {
                 Some(touched)
             }
             Action::Unmute { rule, pattern } => {
-                // If the pattern names a single topic, every mute that silences `rule` for that topic is removed. Such
-                // a mute is removed completely, even if it covers other topics too.
+                // Unmuting a single topic removes every mute that silences `rule` for that topic, even a mute that also
+                // covers other topics.
                 let covers = |mute: &Mute| {
                     pattern.as_literal().is_some_and(|topic| mute.covers(&rule, topic))
                 };

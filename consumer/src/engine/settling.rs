@@ -112,8 +112,8 @@ impl Engine {
         !is_seen_to && self.withheld_until_ms(&people, alert.severity, now_ms).is_none()
     }
 
-    /// Queues a message about a change of an alert, to be sent when the mute or the quiet hours end. Normally the next
-    /// sample triggers the delayed message. This function is used when no further sample will arrive.
+    /// Schedules a message about an alert for when the alert is no longer muted and the quiet hours are over. This is
+    /// needed only if the topic gets no more samples, because otherwise a later sample triggers the message.
     fn tell_later(&mut self, notice: &Notice, alert: &Alert, now_ms: u64) {
         let people = self.people(&alert.rule, &alert.topic, now_ms);
         let until_ms = self.withheld_until_ms(&people, alert.severity, now_ms);
@@ -122,8 +122,8 @@ impl Engine {
         self.enqueue(destination, alert, fallback, due_ms, now_ms);
     }
 
-    /// Marks an alert's change as not yet sent to people, so that the next sample triggers the notification again. The
-    /// mark is also stored at the broker, in case another consumer takes over from this one.
+    /// Marks a notification about `alert` as not sent, so that the next sample triggers it again. The mark is also
+    /// stored at the broker, in case another consumer takes over from this one.
     fn withhold(&mut self, alert: &Alert, now_ms: u64) {
         let (Ok(topic), Ok(pattern)) = (Topic::new(&alert.topic), Pattern::new(&alert.topic))
         else {

@@ -50,11 +50,10 @@ impl Engine {
         let Verdict { rule, topic, change } = verdict;
         let alert = self.alert(verdict, now_ms);
         let people = self.people(&rule.name, topic.as_str(), now_ms);
-        // Once an alert is acknowledged, people get no further message that it is firing. `again` covers both kinds of
-        // such messages: a reminder, and a `Fired` message that a mute or the quiet hours have delayed
-        // (`Audience::Telephone`).
+        // Once an alert is acknowledged, people get no reminders of it. They also get no `Fired` message that was
+        // delayed by a mute or by quiet hours. Such a message has the audience `AllButConsole`.
         let again = alert.kind == Kind::Reminder
-            || (alert.kind == Kind::Fired && change.audience == Audience::Telephone);
+            || (alert.kind == Kind::Fired && change.audience == Audience::AllButConsole);
         if again && people.acknowledged_by.is_some() {
             if alert.kind == Kind::Fired {
                 self.parts.book.withhold(&rule.name, topic);
@@ -79,7 +78,7 @@ impl Engine {
                 }
             }
         }
-        let printed = told && change.audience != Audience::Telephone;
+        let printed = told && change.audience != Audience::AllButConsole;
         if printed && rule.notifies(Channel::Console) {
             self.parts.memory.notify(Notice::new(0, Destination::Console, alert.clone()));
         }
@@ -96,10 +95,10 @@ impl Engine {
         if is_unheard {
             self.withdraw(&alert, now_ms);
         }
-        // `Audience::Telephone` marks a delayed notification, whose alert is already stored at the broker. `announce`
-        // stores the alert again only if people are notified now (`loud`). A consumer that takes over then knows that
-        // they were notified.
-        if (change.audience != Audience::Telephone || loud) && alert.kind != Kind::Reminder {
+        // `Audience::AllButConsole` means that the notification is late, so the alert is already stored at the broker.
+        // If people are notified now (`loud`), the alert is stored again, so that a consumer that takes over knows of
+        // the notification.
+        if (change.audience != Audience::AllButConsole || loud) && alert.kind != Kind::Reminder {
             self.announce(&alert, now_ms);
         }
         if is_unheard || alert.kind == Kind::Resolved {

@@ -85,8 +85,8 @@ impl Messages {
         self.known.get(reference).is_some_and(|known| !known.done)
     }
 
-    /// `references` holds the unique names of the messages about one alert. Returns, for each recipient, the name of
-    /// the last message. Returns `None` if none of the messages has a delivery record.
+    /// Finds the last message to each recipient among the messages about one alert. Messages are identified by their
+    /// unique names (`references`). Returns `None` if nothing is known about the delivery of any of them.
     fn last(&self, references: Vec<String>) -> Option<BTreeMap<(Channel, usize), &str>> {
         let mut last = BTreeMap::new();
         let mut rest = VecDeque::from(references);
@@ -154,8 +154,7 @@ impl Engine {
         for (reference, notice) in again {
             let own = memory.notices.iter().find(|own| own.id == notice.id);
             if own.is_some_and(|own| own.reference(&memory.consumer) == reference) {
-                // This consumer was the active consumer before, and still has this message (`notice`) from that time.
-                // So the message is not added again.
+                // This consumer already has the message (`notice`), from when it was last active.
                 continue;
             }
             let id = if own.is_some() { memory.notify(notice) } else { memory.restore(notice) };

@@ -9,8 +9,8 @@ use aklight_common::topic::unescape;
 use crate::rules::About;
 use crate::rules::container::machine_of;
 
-/// Returns the subject of a topic: a container or a file system with its machine, a machine, or a consumer. For any
-/// other topic, returns the topic itself.
+/// Names the container, file system, machine or consumer that a topic is about, for example `web on host1`. Any other
+/// topic is returned unchanged.
 #[must_use]
 pub fn subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();

@@ -88,10 +88,11 @@ impl Carrier {
         matches!(self, Self::Twilio(twilio) if twilio.settings().content_sid.is_some())
     }
 
-    /// Sends a message. Uses the template that is set up for the service, if there is one and `template` is true.
+    /// Sends a message. If `template` is true and a WhatsApp message template is configured, Twilio is asked to use
+    /// that template.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// A [`Failure`] if the message could not be sent.
     pub async fn send(&self, letter: Letter<'_>, template: bool) -> Result<Found, Failure> {
         match self {
             Self::Twilio(twilio) => {

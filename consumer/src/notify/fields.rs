@@ -63,8 +63,8 @@ pub fn meaning(field: &str) -> (String, &'static str) {
     (name.replace('_', " "), unit)
 }
 
-/// Returns the words for a comparison of a field with `expected`, such as `failed`, `not healthy` or
-/// `exit code 137`. `same` says whether the field is equal to `expected`.
+/// Returns a phrase which says that a field equals `expected` or, if `same` is false, that it does not. Examples are
+/// `failed`, `not healthy` and `exit code 137`.
 #[must_use]
 pub fn equality(field: &str, same: bool, expected: &str) -> String {
     let not = |is: bool| if is { "" } else { "not " };
@@ -84,9 +84,9 @@ pub fn equality(field: &str, same: bool, expected: &str) -> String {
 /// The word that describes a failed container if no details are known.
 pub const FAILED: &str = "failed";
 
-/// Describes the condition of a container or machine as part of a sentence, such as `failed` or `is unhealthy`. If the
-/// condition is `over`, these become `runs again` and `is no longer unhealthy`. Returns `None` for fields that do not
-/// describe such a condition.
+/// Describes the condition of a container or machine as part of a sentence, such as `failed` or `is unhealthy`. If
+/// `over` is true, the text says that the condition has ended: `runs again` or `is no longer unhealthy`. Returns `None`
+/// for fields that do not describe such a condition.
 #[must_use]
 pub fn condition(field: &str, words: &str, over: bool) -> Option<String> {
     let is_over = |text: &str| if over { "runs again".to_owned() } else { text.to_owned() };

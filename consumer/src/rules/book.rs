@@ -26,9 +26,8 @@ use super::namesakes::Namesakes;
 use super::{Condition, Container, Rule, Severity};
 use crate::sample::Sample;
 
-/// The maximum number of topics that are judged. A topic needs a few hundred bytes of memory for each of
-/// its rules, so the maximum needs some tens of megabytes. For comparison, a monitored fleet has
-/// thousands of topics.
+/// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
+/// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
 pub const TOPICS_MAX: usize = 100_000;
 
 /// The maximum number of containers whose labels define rules. It is derived from the limit on topics, assuming nine
@@ -419,10 +418,9 @@ impl Book {
         self.topics.keys().filter(|topic| container.owns(topic)).cloned().collect()
     }
 
-    /// Returns the rules that apply to a topic, each with a new state. The result has the rules from the
-    /// container's labels and the general rules, which are all rules that do not come from labels. A general
-    /// rule is left out if a label covers the same aspect, such as memory use. The labels may also change
-    /// the severity and the channels of the remaining general rules.
+    /// Returns the rules that apply to a topic, each with a new state. A container's labels can add rules of their own.
+    /// A label's rule replaces any general rule about the same thing, such as memory use. Labels can also change the
+    /// severity and the channels of the general rules.
     fn fresh(&self, topic: &Topic) -> Vec<(Arc<Rule>, TopicState)> {
         if OWN_TOPICS.iter().any(|own| topic.as_str().starts_with(own)) {
             return Vec::new();
@@ -451,8 +449,8 @@ fn is_silence(rule: &Rule) -> bool {
     matches!(rule.condition, Condition::Absent { .. })
 }
 
-/// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic continues under
-/// another name or the alert's rule was removed, because the problem may then still exist.
+/// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic was renamed or the
+/// rule was removed. The problem may still exist, so a "resolved" message would be misleading.
 fn end_unheard(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Change> {
     let change = end(state, reason, now_ms)?;
     Some(Change { kind: Kind::Lapsed, audience: Audience::Quiet, ..change })
@@ -471,8 +469,8 @@ fn stand_in(name: &str, topic: &Topic) -> Option<Rule> {
     })
 }
 
-/// Returns when the last sample of a topic arrived, and how often the topic is measured. `states` holds the topic's
-/// state under each rule, and each of these states stores both values.
+/// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
+/// rule, and the values are taken from the state with the latest sample.
 fn heard(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
     states.iter().map(|(_, state)| (state.heard_ms, state.interval_ms)).max().unwrap_or_default()
 }

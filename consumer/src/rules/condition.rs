@@ -17,9 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::threshold::{Comparison, Threshold};
 use crate::sample::Sample;
 
-/// The maximum number of increases that are stored for a counter. Older increases are merged. A
-/// container that restarts every second would cause six hundred increases in ten minutes, and no rule
-/// needs each of them separately.
+/// The maximum number of separate increases that are stored for a counter, such as a container's restart count. Beyond
+/// this limit, older increases are merged, because no rule needs each of them separately.
 const STEPS_MAX: usize = 64;
 
 /// The condition under which a rule fires.

@@ -193,8 +193,8 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         }
     }
 
-    /// Returns the name of a rule that is switched off. The rule's TOML table either defines the whole rule or only
-    /// names a built-in rule.
+    /// Returns the name of a rule that is switched off. Its TOML table may hold a complete rule, or just the name of a
+    /// built-in rule.
     fn disabled(&mut self) -> Option<String> {
         let is_own = self.table.contains_key("match");
         if is_own {

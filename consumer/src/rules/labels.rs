@@ -67,8 +67,8 @@ const HEALTHS: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 pub struct Labelled {
     /// The rules that the labels define.
     pub rules: Vec<Rule>,
-    /// The aspects of the container, such as `memory`, that have a label of their own. Such a label defines a rule or
-    /// says `off`. For these aspects, the label replaces all rules from other sources, such as the rules file.
+    /// The metrics and other properties, such as `memory` or `health`, for which a label defines a rule or says `off`.
+    /// Rules from other sources, such as the rules file, do not apply to these.
     pub own: BTreeSet<String>,
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,
@@ -146,8 +146,8 @@ pub fn read(container: &Container, labels: &BTreeMap<String, String>) -> Labelle
     Labelled { mistakes, ..read }
 }
 
-/// Returns the fields, other than `value`, in the samples of an aspect. An aspect is a metric, `state`,
-/// `health` and so on. Returns `None` if the aspect is unknown.
+/// Returns the fields that the samples of `aspect` have besides `value`. `aspect` names a metric or another property of
+/// a container, such as `health`. Returns `None` if the name is unknown.
 fn fields(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);

@@ -84,7 +84,7 @@ pub enum Audience {
     /// Only the console. No message is sent to people.
     Quiet,
     /// Every channel of the rule except the console, which has already shown the change.
-    Telephone,
+    AllButConsole,
 }
 
 /// A change of an alert's state, or a reminder that the alert is still firing.
@@ -213,16 +213,15 @@ pub fn on_sample(
     (after, change)
 }
 
-/// Ends the state of a topic under a rule, because the rule was removed or the topic's samples have
-/// stopped. Returns a change of the kind `Resolved` if the rule was firing, or if people have not yet
-/// been notified that the last alert ended. Otherwise, if the rule was pending, returns a change of the
-/// kind `Lapsed`.
+/// Returns the final change when a rule stops applying to a topic, because the rule was removed or the samples have
+/// stopped. The change is `Resolved` if an alert is firing, or if people have not yet been told that it ended.
+/// Otherwise it is `Lapsed` if an alert was pending.
 #[must_use]
 pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Change> {
     let (kind, audience) = match (state.phase, state.told) {
         (Phase::Ok, false) => return None,
         (Phase::Pending { .. }, false) => (Kind::Lapsed, Audience::Quiet),
-        (Phase::Ok | Phase::Pending { .. }, true) => (Kind::Resolved, Audience::Telephone),
+        (Phase::Ok | Phase::Pending { .. }, true) => (Kind::Resolved, Audience::AllButConsole),
         (Phase::Firing { .. }, false) => (Kind::Resolved, Audience::Quiet),
         (Phase::Firing { .. }, true) => (Kind::Resolved, Audience::Everyone),
     };
@@ -262,7 +261,7 @@ pub fn on_tick(
         // People were not `told` of this alert, for example because it was muted. Normally the next sample would
         // trigger the notification. But this topic receives no samples, so the notification is triggered here.
         (Condition::Absent { .. }, Phase::Firing { since_ms, .. }) if !before.told => {
-            (Kind::Fired, Audience::Telephone, since_ms)
+            (Kind::Fired, Audience::AllButConsole, since_ms)
         }
         (condition, Phase::Firing { since_ms, said_ms }) => {
             // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
@@ -271,11 +270,11 @@ pub fn on_tick(
                 || silent_ms <= before.silence_ms(KNOWN_MS_MAX);
             let due = rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(said_ms) >= repeat);
             let audience = match (known, due) {
-                // A reminder is due, but people were never `told` of the alert, so only the console shows the reminder.
-                // People are notified of the alert when the next sample arrives without delay.
+                // The reminder goes only to the console, because people have not been notified of the alert yet
+                // (`told`). The next sample that is not delayed triggers that notification.
                 (true, true) if !before.told => Audience::Quiet,
                 (true, true) => Audience::Everyone,
-                (true, false) if before.reminder_owed => Audience::Telephone,
+                (true, false) if before.reminder_owed => Audience::AllButConsole,
                 _ => return quiet(),
             };
             (Kind::Reminder, audience, since_ms)
@@ -284,9 +283,9 @@ pub fn on_tick(
     };
     let mut after = TopicState { reminder_owed: false, ..before.clone() };
     let said_ms = match (kind, audience, before.phase) {
-        // `Audience::Telephone` here means that the reminder is sent late, for example after a mute. It must not
+        // `Audience::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
         // postpone the next reminder, which is timed from `said_ms`.
-        (Kind::Reminder, Audience::Telephone, Phase::Firing { said_ms, .. }) => said_ms,
+        (Kind::Reminder, Audience::AllButConsole, Phase::Firing { said_ms, .. }) => said_ms,
         _ => now_ms,
     };
     after.phase = Phase::Firing { since_ms, said_ms };
@@ -307,8 +306,7 @@ pub fn on_tick(
     (after, Some(change))
 }
 
-/// The inputs for checking one sample against a rule: the rule's condition, and several times. Used for rules that
-/// compare numbers or words.
+/// The condition and the timestamps needed to check one sample against a rule that compares numbers or words.
 struct Run<'a> {
     at_ms: u64,
     now_ms: u64,
@@ -394,7 +392,7 @@ fn hear(
         }
         None => {
             after.told = firing;
-            Some((if firing { Kind::Fired } else { Kind::Resolved }, Audience::Telephone))
+            Some((if firing { Kind::Fired } else { Kind::Resolved }, Audience::AllButConsole))
         }
     }
 }

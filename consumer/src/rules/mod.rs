@@ -131,8 +131,7 @@ pub struct Rule {
     /// The channels that are notified. `None` means the default: the console and all channels that are set up.
     pub notify: Option<Vec<Channel>>,
     /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or permanently.
-    /// The consumer skips the channels in this list that are not configured or that are also in `notify`, and uses the
-    /// first remaining one. If none remains, it uses the console.
+    /// The consumer picks the first one that is configured and is not in `notify`, or the console if there is none.
     pub fallback: Vec<Channel>,
 }
 

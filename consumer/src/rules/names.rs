@@ -41,8 +41,8 @@ pub struct Named {
 pub struct Names {
     /// The containers by producer and id.
     by_id: HashMap<(String, String), Container>,
-    /// The old names of renamed containers. A name is removed from this set when a new record under `info/docker/…`
-    /// describes a container of that name.
+    /// The old names of renamed containers. A name is removed from this set when a producer reports that a container
+    /// has this name again.
     left: HashSet<Container>,
 }
 

@@ -46,8 +46,8 @@ struct Name {
 }
 
 impl Namesakes {
-    /// Returns the sample with an additional field: the number of other producers that use the same producer name as
-    /// the sample's sender. Returns `None` if that number is not known.
+    /// Counts the other producers that have the same name as the sample's sender. Returns the sample with that count as
+    /// an extra field, or `None` if the count is not known.
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
         // A sample that is marked `late` may have been buffered on disk by an earlier process of the producer. So it
         // does not prove that the process that measured it is still running.

@@ -88,9 +88,8 @@ impl Threshold {
 
     /// Returns a value for which both thresholds hold, if there is one.
     ///
-    /// Each threshold holds on a half-line, at a point, or everywhere except at a point. So if both hold for some
-    /// value, they also hold at one of the limits, right next to a limit, or at the smallest or largest number. Values
-    /// that are easy to read are tried first.
+    /// A threshold's result changes only at its limit. So it is enough to try the two limits, the numbers right next to
+    /// them, and the smallest and largest number. Values that are easier to read are tried first.
     #[must_use]
     pub fn meets(&self, other: &Self) -> Option<f64> {
         let (a, b) = (self.limit, other.limit);

@@ -55,9 +55,9 @@ impl Shell {
         }
     }
 
-    /// Updates the description of what this consumer watches. The consumer regularly sends this description in a record
-    /// under `consumers/{id}`. If the mutes or the rules added on the web page have changed, it sends a record at once.
-    /// A summary is also written to the log.
+    /// Updates the description of what this consumer watches, and logs a summary. The description is sent to the topic
+    /// `consumers/{id}` at regular intervals. It is sent at once if the muted alerts have changed, or if the rules from
+    /// the web page have changed.
     pub(super) fn say_what_is_watched(&mut self) {
         let now = self.engine.watching();
         let runs_for = self.runs_for();
@@ -134,9 +134,9 @@ impl Shell {
             );
         }
         match turns {
-            // No broker has said yet which consumer of this name is active. `begin` sends the pending alert messages
-            // anyway, because they may be urgent. If the active consumer cannot reach the brokers either, it could not
-            // renew its lease. After `TAKEN_OVER_AFTER`, that lease has expired, so the two do not both send.
+            // No broker has said yet which consumer with this id is active. `begin` sends the waiting alert messages
+            // anyway, because they may be urgent. If the brokers are down, any other consumer's lease has expired by
+            // now, so that consumer does not send them too.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
                 self.engine.begin(now_ms);
@@ -159,8 +159,9 @@ impl Shell {
         }
         let holds = self.holds();
         if holds != std::mem::replace(&mut self.holding, holds) && working {
-            // While `holds` is false, this consumer processes no records, so samples may arrive unseen. Rules about
-            // missing samples therefore count only the time since processing resumed (`watching`).
+            // This consumer processes records only while `holds` is true. A pause in processing must not look like
+            // missing samples, so rules measure a topic's silence only from the time when processing resumed
+            // (`watching`).
             let watching = (holds && self.connected).then(|| self.now_ms());
             self.engine.watch(watching);
             if holds {

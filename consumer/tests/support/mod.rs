@@ -69,8 +69,8 @@ pub struct Log {
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
 /// The key `consumers/c1` maps to this partition.
 const TURNS: PartitionId = PartitionId(1);
-/// The fake broker refuses a sequence number as too old if the producer's highest sequence number exceeds it by more
-/// than this value. A real broker works differently: it remembers 8,192 sequence numbers (PROTOCOL.md).
+/// The fake broker refuses a sequence number that is more than this far below the producer's highest. A real broker
+/// works differently: it remembers 8,192 sequence numbers (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
 impl Log {

@@ -15,8 +15,8 @@ use crate::slots::beside;
 /// shrink to this size stays uncompressed, because the space saved would not be worth the slower reads.
 const PAYS_PERCENT: u64 = 80;
 
-/// The approximate number of blocks that are compressed as a trial before the compressed segment is
-/// written. These blocks are spread over the whole segment.
+/// About this many blocks, spread over the whole segment, are compressed first to estimate how much compression would
+/// save.
 const SAMPLES: u64 = 16;
 
 /// About how many bytes are written at once.
@@ -61,8 +61,8 @@ fn discard(disk: &dyn Disk, beside: &Path) {
 }
 
 /// Writes a compressed copy of a segment into the segment's folder, and syncs the copy. If compression saves too
-/// little, returns `None` and leaves no file. `now_us` makes the file's name unique, because an earlier compression may
-/// still be writing to the same folder. That can happen after a broker has restarted without ending its process.
+/// little, returns `None` and leaves no file. `now_us` makes the file's name unique. This matters when a broker
+/// restarts within the same process, because a compression from before the restart may still be running.
 pub(crate) fn compress_beside(
     disk: &dyn Disk,
     path: &Path,

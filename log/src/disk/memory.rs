@@ -86,9 +86,9 @@ impl MemoryDisk {
         std::mem::take(&mut self.shared.inner.lock().trace).into()
     }
 
-    /// Makes one operation fail. An operation matches if it has the kind `kind` and the name of its file contains
-    /// `name_holds`. The first `operations_before` matching operations succeed, and the next one fails. The kind is a
-    /// word of [`DiskOp`]'s text: `write`, `sync`, `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
+    /// Makes one operation fail. Only operations of the given `kind`, on files whose names contain `name_holds`, are
+    /// counted. The first `operations_before` of them succeed, and the next one fails. `kind` is the name of a
+    /// [`DiskOp`]: `write`, `sync`, `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
     pub fn fail(
         &self,
         kind: &'static str,
@@ -200,9 +200,8 @@ impl MemoryDisk {
         self.edit(path, |bytes| bytes.truncate(bytes_left));
     }
 
-    /// Damages a file. Unsynced writes stay pending, so a later crash may apply them and overwrite the
-    /// damage. This cannot happen on a disk that was just crashed, because such a disk has no pending
-    /// writes.
+    /// Damages a file. A later simulated crash may apply unsynced writes over the damage. To avoid this, damage the
+    /// disk right after a crash, when it has no unsynced writes.
     fn edit(&self, path: &Path, edit: impl Fn(&mut Vec<u8>)) {
         let mut inner = self.shared.inner.lock();
         let Some(id) = inner.names.get(path).copied() else { return };

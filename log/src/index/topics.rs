@@ -15,8 +15,8 @@ use foldhash::fast::RandomState;
 use super::{UNKNOWN_TOPIC, put_sized};
 use crate::varint::Varints;
 
-/// The maximum number of topics that a search examines in a segment that is still written to. Examining that
-/// many topics takes about a millisecond.
+/// If the segment being written has more topics than this, a search does not check them, because that would hold up the
+/// writer. Checking this many takes about a millisecond.
 pub(super) const GROWING_MAX: usize = 16 << 10;
 
 /// The topics of a segment.

@@ -24,15 +24,15 @@ pub(super) struct Fit<'a> {
     /// The damaged range of this log. The entries in `run` replace this range.
     pub damage: Damage,
     pub run: &'a [Batch],
-    /// Whether the repaired log ends with the inserted entries. This is the case if the log's own entries after the
-    /// hole are not a continuation of the inserted ones.
+    /// Whether the repair drops everything after the inserted entries. It does so if the log's later entries conflict
+    /// with the inserted ones.
     pub ends: bool,
     /// The index of the first existing entry that the inserted entries (`run`) replace, if they replace any.
     pub replaces: Option<RaftIndex>,
 }
 
-/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries before the
-/// index `committed` must be the same on all brokers.
+/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Fails if `run`
+/// disagrees with this log about a committed entry, which is one with an index below `committed`.
 pub(super) fn fit<'a>(
     found: &Recovered,
     hole: &Hole,
@@ -53,9 +53,9 @@ pub(super) fn fit<'a>(
         if header.index < committed {
             return no(header, "the log has another entry there, which is committed".to_owned());
         }
-        // This log and the other broker's log differ at this entry. If it is the first entry that the caller supplied
-        // (`place == 0`), the logs may differ earlier too, so the error `Differs` asks the caller for earlier entries.
-        // The logs cannot differ earlier if all earlier entries are committed, or if this log begins with this entry.
+        // This log differs from the other broker's log here. If this is the first entry compared (`place == 0`), the
+        // difference may begin at an earlier uncommitted entry. If this log has any, `Differs` asks the caller to
+        // supply earlier entries.
         if place == 0 && header.index > committed.max(first_index(found)) {
             return Err(MendError::Differs(header.index));
         }
@@ -98,9 +98,8 @@ pub(super) fn fit<'a>(
             let differs = behind.first().is_some_and(|b| !is_same(&own.header, &b.header));
             differs || end != resume || last.term > own.header.term
         }
-        // This log has no entry to compare after the hole (the range of lost entries), because another hole follows or
-        // the log ends. Only `resume`, the first offset after the hole, is known. So the only possible check is that
-        // the entries that fill the hole end exactly at `resume`.
+        // No readable entry follows the lost range, so there is no header to compare. The only possible check is that
+        // the replacement entries end at the same offset as the lost range (`resume`).
         None => end != resume,
     };
     if !differs {

@@ -10,9 +10,8 @@ pub(super) struct Hole {
     /// All missing entries of this hole, as one damaged range. Its `segment` and `position` say where the hole begins.
     pub damage: Damage,
     pub lost: Option<LostEnd>,
-    /// The damaged ranges that make up the hole. Usually there is one. There are several if both the end of
-    /// a segment and the start of the next segment are damaged. Recovery then cannot tell at which entry the
-    /// next segment began, because a segment's name gives only its first offset.
+    /// The damaged ranges that make up the hole. Usually there is one. There are several if the damage continues from
+    /// one segment into the next, because recovery reports a range for each segment.
     pub parts: Vec<Damage>,
 }
 
@@ -55,9 +54,9 @@ impl Hole {
         self.lost.is_none() && is_no_entry(&self.damage)
     }
 
-    /// Whether the damage `next` continues this hole (a missing range of the log). It does if `next` begins where the
-    /// hole ends, and the hole spans some offsets but no Raft indexes. Recovery reports such a hole when it cannot tell
-    /// at which index the next segment began (see the field `parts`).
+    /// Whether this hole (a missing range of the log) and the damaged range `next` are one loss that crosses a segment
+    /// boundary. Recovery cannot tell the Raft index at that boundary, so it reports the first half with a range of
+    /// offsets but an empty range of indexes.
     fn goes_on_in(&self, next: &Damage) -> bool {
         let Damage { from, resume, from_index, resume_index, .. } = self.damage;
         from_index == resume_index

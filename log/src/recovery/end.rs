@@ -31,9 +31,9 @@ impl Recovery<'_> {
         if let Some(first) = found.first_mut() {
             let begins =
                 Next { index: first.summary.first_index, offset: first.summary.base_offset };
-            // `start` is where the log should begin. If the log was never purged, that is offset 0, but its first Raft
-            // index may be any number. So the index is read from the log's original first segment
-            // (`SegmentName::BEGIN`). If that segment is missing, the index is assumed to be 0.
+            // `start` is where the log should begin. A log that was never purged begins at offset 0, but at any Raft
+            // index. So the index is taken from the very first segment (`SegmentName::BEGIN`), or is assumed to be 0 if
+            // that segment is lost.
             let is_begin = first.name == SegmentName::BEGIN;
             let first_index = if is_begin { begins.index } else { RaftIndex(0) };
             let start = start.unwrap_or(Next { index: first_index, offset: Offset(0) });
@@ -93,9 +93,8 @@ impl Recovery<'_> {
             Next { index: point.index.next(), offset: point.end_offset }
         });
         let stored = found.last().map_or(start, Loaded::next);
-        // `start` is the position after the last purged entry, and `stored` is the end of the last segment. New entries
-        // must not come before `start`. If the segment ends earlier, they cannot be appended to it, because it would
-        // then have a gap.
+        // A purge may have reached past the end of the last segment (`stored`). The log then continues after the last
+        // purged entry (`start`). That needs a new segment, because the old one would have a gap.
         let is_behind = stored.index < start.index;
         let next = if is_behind { start } else { stored };
         let last = self.last_before(next, found);
@@ -115,8 +114,8 @@ impl Recovery<'_> {
                 tail.damages.push(damage.clone());
                 self.report.damaged.push(damage);
                 if !is_safe {
-                    // `gap` could not copy the damaged bytes after the last good batch to a separate file. So they stay
-                    // in the last segment (`tail`), and the log continues in a new segment.
+                    // The damaged bytes at the end of the last segment could not be saved in a separate file. To
+                    // preserve them, the log continues in a new segment.
                     return Ok(Self::end_behind(lost, next));
                 }
             } else {
@@ -136,9 +135,9 @@ impl Recovery<'_> {
         if let Some(lost) = lost {
             return Ok(Self::end_behind(lost, next));
         }
-        // If the last segment ends before the last purged entry (`is_behind`), the segment must be removed. Otherwise a
-        // later truncation of the log back to the purged entry would search this segment for that entry. The removal
-        // loses no evidence of damage, because any bytes worth examining were already copied to another file.
+        // If the segments end before the last purged entry (`is_behind`), they are removed. Otherwise a later
+        // truncation would wrongly expect to find that entry in the last segment. Any damaged bytes worth examining
+        // have already been copied to another file.
         if is_behind {
             self.remove(found.drain(..))?;
         }
@@ -181,9 +180,9 @@ impl Recovery<'_> {
         let mut synced = 0;
         if let Some(tail) = found.last() {
             let size = tail.summary.size;
-            // If the file ends exactly with its last batch (`is_cut`), it may have been truncated without a sync,
-            // either by this recovery or by a process that then died. The file is then synced, because later steps rely
-            // on the truncation being durable.
+            // A file that ends exactly with its last batch (`is_cut`) may have been truncated without a sync, by this
+            // recovery or by a process that then died. It is synced now, because later steps need the truncation to be
+            // durable.
             let is_cut = tail.file.size().map_err(at("read", &tail.path))? <= size;
             synced = tail.vouched.min(size);
             if !self.syncs_later || is_cut || end.new_segment {
@@ -237,8 +236,8 @@ impl Recovery<'_> {
         })
     }
 
-    /// Returns the acknowledged entries that are missing at the end of the log, if any. They may have been missing
-    /// already when the log was opened the last time.
+    /// Returns the range of entries that were acknowledged but are missing at the end of the log, if any. This includes
+    /// entries that were lost before the previous start.
     fn lost_end(&self, next: Next) -> Option<LostEnd> {
         let point = self.acknowledged.filter(|point| point.index.next() == next.index)?;
         let hole = self.report.damaged.iter().find(|damage| damage.resume_index == next.index)?;

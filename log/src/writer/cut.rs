@@ -182,9 +182,8 @@ impl Writer {
     }
 
     /// Prepares a purge that reaches past the end of the log, and returns the offset at which the log then continues.
-    /// If uncommitted entries already extend beyond this offset, the log is truncated first. Otherwise the segment that
-    /// is created after the purge could sort before an older segment, because segments are named after their first
-    /// offset.
+    /// If uncommitted entries have higher offsets, the log is truncated first. Segments are sorted by their first
+    /// offset, so an old segment could otherwise come after the new one.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();

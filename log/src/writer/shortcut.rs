@@ -34,15 +34,14 @@ static CALLER_AT_DISK: Mutex<()> = Mutex::new(());
 /// A sync is made in the caller's thread only if earlier syncs took at most this many microseconds on average.
 const QUICK_SYNC_US: u64 = 500;
 
-/// An append that comes within this many microseconds after a sync is not synced in the caller's thread. The caller has
-/// probably been waiting for the sync that just ended. Other callers may have waited too, and will append at the same
-/// moment. So the append is left to the writer thread, which makes one sync for them all.
+/// An append that comes within this many microseconds after a sync is left to the writer thread. Callers that were
+/// waiting for that sync tend to append again all at once, and the writer thread can serve them with a single sync.
 const BACK_TO_BACK_US: u64 = 30;
 
 impl Writer {
-    /// Does `op` at once if it needs no waiting and no earlier operation is queued. The caller must queue any operation
-    /// that is returned. If `op` was not done, `op` itself is returned. If it was done, the result is `None`, or an
-    /// `Op::Wake` that makes the writer thread sync the new data in time.
+    /// Does `op` at once if it needs no waiting and no earlier operation is queued. Otherwise returns `op`. After doing
+    /// `op`, it may return an `Op::Wake`, which makes the writer thread schedule a sync. The caller must queue whatever
+    /// is returned.
     pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
         let now = self.shared.clock.monotonic_us();
         let waits = now < self.slow_until_us || self.is_sync_late();
@@ -52,9 +51,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // `note` saves the log's acknowledged and committed positions in a file. The previous append postponed this
-        // write (`hint_is_old`). By now the caller has often reported that append as committed, so one write can update
-        // both positions.
+        // `note` saves in a file how far the log is acknowledged and how far it is committed. The previous append left
+        // this step until now (`hint_is_old`). That append is often committed by now, so one write saves both
+        // positions.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }

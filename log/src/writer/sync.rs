@@ -100,9 +100,9 @@ impl Writer {
             return self.sync();
         };
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        // The first `found` bytes were already in the file when the log was opened. They may not be durable, so
-        // `write_again` reads them and writes them back. This must not run on the sync thread (`syncer`): a truncation
-        // could then come between the read and the write, and the write would restore the truncated bytes.
+        // The first `found` bytes were already in the file when the log was opened. They may not be durable, so they
+        // are written again before the sync. This is done here and not on the sync thread, where it could race with a
+        // truncation and bring back the truncated bytes.
         write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;

@@ -28,8 +28,8 @@ pub(super) struct Ends {
     /// For each partition, the offset after the newest record that any client has received or has had
     /// acknowledged.
     known: ByPartition,
-    /// For each client request for the newest data, the end offsets that clients already knew (`known`) when the
-    /// request was sent. The answer must be at least that new.
+    /// The lowest end offsets that a broker may report in its answer to each request. They are the end offsets that
+    /// clients already knew when the request was sent.
     questions: BTreeMap<u64, ByPartition>,
 }
 

@@ -23,14 +23,14 @@ pub(super) struct Positions {
     /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
     /// acknowledgement, this is the consumer's starting position.
     acking: BTreeMap<Key, Offset>,
-    /// The consumer positions that were higher than expected, each with the highest position that was expected. Such a
-    /// position skips records, which is a violation unless retention deleted them. That is known only at the end of the
-    /// run, so these positions are checked then.
+    /// The cases in which a broker told a consumer to skip unacknowledged records, as (key, position given, first
+    /// unacknowledged offset). Skipping is allowed only if retention deleted the records. The cases are checked at the
+    /// end of the run, when the deletions are known.
     ahead: Vec<(Key, Offset, Offset)>,
 }
 
-/// The maximum number of unexpectedly high consumer positions that are kept for the final check. The limit can be low,
-/// because a single wrong position is enough to show a problem.
+/// A consumer position that skips records is saved, to be checked at the end of the run. At most this many are saved,
+/// because one wrong position is enough to show a bug.
 const AHEAD_MAX: usize = 100;
 
 impl Positions {

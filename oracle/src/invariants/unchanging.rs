@@ -21,8 +21,8 @@ impl Invariant for Unchanging {
             },
         };
         let Some(was) = history.at(partition, offset).filter(|was| *was != record) else { return };
-        // If a replica holds another record in place of an acknowledged record, it has lost the acknowledged record.
-        // The check in the module `durable` reports that loss.
+        // Skip the case in which a replica has replaced an acknowledged record. The module `durable` already reports it
+        // as a lost record.
         let is_acked = |id: RecordId, place: (PartitionId, Offset)| {
             history.record(id).is_some_and(|r| r.acked() == Some(place))
         };

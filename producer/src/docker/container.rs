@@ -25,11 +25,9 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// files. This is done only if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The period, in microseconds, during which late events of the container engine are ignored. If the engine does not
-/// report an event in time, the producer derives the event from the container's state, and the period begins. During
-/// the period, events that are older than the derived event are ignored, so that nothing is reported twice. The period
-/// is limited, because new events would also look old if the wall clock were set back. The period itself is measured
-/// with the monotonic clock.
+/// The producer may notice and report a container's start or end before the container engine's event arrives. For this
+/// many microseconds afterwards, it ignores events dated before its report, so that nothing is reported twice. It does
+/// not ignore them forever, because new events also look old if the wall clock is set back.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
@@ -76,8 +74,8 @@ pub struct Container {
     seldom_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
-    /// If the container engine does not report an event, the producer infers the event from the container's state. This
-    /// is the last time that it did so. Events from before this time are treated as already reported.
+    /// When the producer last inferred missed events from the container's state. If the container engine later delivers
+    /// an event from before this time, the event counts as already reported.
     caught_up: Option<Moment>,
     /// The time of the newest state sample.
     state_ms: u64,
@@ -98,8 +96,8 @@ pub enum Network {
 }
 
 impl Network {
-    /// Returns the network in the syntax of `docker run --network`, for the container's description (its `info`
-    /// record). Returns `None` for the container's own network.
+    /// Returns the network as it is written after `docker run --network`, or `None` if the container has a network of
+    /// its own. The text is published in the container's `info` record.
     #[must_use]
     pub fn words(&self) -> Option<String> {
         match self {
@@ -157,7 +155,7 @@ impl Container {
         if self.details.is_running() {
             self.oom_ended = false;
         }
-        // Some of the old details (`before`) are kept until the container is started again, such as whether a stop was
+        // Until the container starts again, keep some of its old details (`before`), such as whether a stop was
         // requested (`on_purpose`).
         let is_started = cause.is_some_and(|cause| cause.action == Action::Start)
             || (self.details.is_running() && !before.is_running());
@@ -191,9 +189,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that someone asked the container to stop. Usually this is already known from
-                // earlier events. There are two exceptions: the container was stopped while it waited for a restart
-                // after a failure, or it ended a long time after the request.
+                // A `stop` event shows that someone asked the container to stop. Earlier events do not always show
+                // this: the container may have failed and been waiting for a restart, or it may have taken very long to
+                // end.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -225,10 +223,9 @@ impl Container {
     fn tell_end(&mut self, code: Option<i64>, ts_ms: u64, out: &mut Lines) {
         let end = self.ended(code, ts_ms);
         out.keep(&self.topics.events(), &Told::Die.record(ts_ms, &end, &self.last));
-        // An extra state sample is written when a container ends. Otherwise no sample would show the end of a container
-        // that restarts at once. The previous state sample (`state_ms`) may be newer than the end (`ts_ms`), because
-        // the container engine reports the end with a delay. The extra sample must be newer than the previous one, or a
-        // reader that processes samples in time order would skip it.
+        // Write an extra state sample, so that the end is visible even if the container restarts at once. Its timestamp
+        // must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time of the end
+        // (`ts_ms`) may be too early for that, because the container engine reports ends with a delay.
         self.state_ms = ts_ms.max(self.state_ms + 1);
         out.keep(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
     }
@@ -278,8 +275,8 @@ impl Container {
         }
     }
 
-    /// Returns the container's details at its end. An end that was requested is not a failure. If the end
-    /// was not requested, exit code 137 may mean that the kernel killed the container for lack of memory.
+    /// Returns the details of a container that has exited. If someone asked it to stop, the exit is not a failure.
+    /// Otherwise, exit code 137 may mean that the kernel killed it for lack of memory.
     fn ended(&mut self, code: Option<i64>, ts_ms: u64) -> Details {
         let is_over = !self.details.is_running();
         let code = code.unwrap_or(self.details.exit_code);

@@ -75,8 +75,8 @@ pub struct Containers {
     /// since the last measurement.
     changed: bool,
     overflowed: bool,
-    /// The interval, in ticks (regular measurements), at which the less important metrics are written (see
-    /// `SELDOM_US`). The other metrics are written at every tick.
+    /// A tick is one round of measurements. Most metrics are written at every tick. The less important ones are written
+    /// only once in this many ticks (see `SELDOM_US`).
     seldom_ticks: u64,
     seldom_us: u64,
     ticks: u64,
@@ -158,8 +158,8 @@ impl Containers {
 
     /// Measures all running containers, and writes the state of each container.
     pub fn tick(&mut self, now: Moment, out: &mut Lines) {
-        // An error is ignored, because the container engine provides the state of its containers even if the machine's
-        // files cannot be read.
+        // A read error is ignored. The containers' states can still be reported, because they come from the container
+        // engine and not from these files.
         let machine = Machine::read(self.hierarchies.root()).ok();
         let is_seldom = self.ticks.is_multiple_of(self.seldom_ticks);
         self.ticks += 1;

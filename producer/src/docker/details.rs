@@ -140,8 +140,8 @@ impl Details {
     }
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
-    /// nobody asked it to stop. For some abnormal exits it is not known whether anybody asked. Such an exit counts as a
-    /// failure only if it was an out-of-memory kill, because otherwise a stop by a user is more likely than a crash.
+    /// nobody asked it to stop. If it is unknown whether a stop was requested, only an out-of-memory kill counts as an
+    /// abnormal exit. Other exits are more often stops than crashes.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {

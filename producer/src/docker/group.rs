@@ -98,8 +98,8 @@ impl Hierarchies {
         let v2 = matches!(memory, Group::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Group, file: &str| open(group.folder().join(file));
-        // `quota` is the control group that holds the CPU quota. It is used below to open the file with the throttling
-        // counters, but only with cgroup v1. With v2, these counters are in the same file as the CPU time.
+        // With cgroup v1, the CPU throttling counters are read from the `cpu` control group. With v2, they are in the
+        // same file as the CPU time.
         let quota = find("cpu");
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;

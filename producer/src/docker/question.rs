@@ -89,14 +89,13 @@ async fn describe(
 ) -> Result<Tale, EngineError> {
     let inspected = engine.get::<Inspected>(&format!("/containers/{id}/json")).await?;
     let mut details = inspected.map(|inspected| Box::new(Details::new(inspected)));
-    // `end` is the container's `die` event, if that event caused this call. In that case the earlier events were
-    // received too, and they show whether someone asked the container to stop. Otherwise the past events may have to be
-    // fetched from the engine.
+    // A container's events show whether someone stopped it on purpose. If its `die` event (`end`) caused this call,
+    // those events have already been received. Otherwise they may have to be fetched from the container engine.
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
         match end {
-            // The last output is fetched unless the exit code is 0. The code is taken from the event `end` and not from
-            // `details`, because the container may be running again.
+            // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
+            // event, because `details` may already describe the restarted container.
             Some(end) if with_output && end.action != Action::Die(Some(0)) => {
                 // The container's start time is ignored if it is later than the time at which the container ended. That
                 // happens if the container has been started again.

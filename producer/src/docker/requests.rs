@@ -43,8 +43,8 @@ pub struct Requests {
     /// time in Unix milliseconds.
     signal: Option<(i64, u64)>,
     started_ms: Option<u64>,
-    /// Whether the container ended without an event from the container engine. Events that report a request to stop the
-    /// container may then be missing too.
+    /// Whether the event for the container's exit was missed. If so, a request to stop the container may have been
+    /// missed too.
     missed: bool,
 }
 
@@ -63,8 +63,8 @@ impl Requests {
                 self.signal = Some((signal, at_ms));
             }
             Action::Kill(_) => self.asked_ms = Some(at_ms),
-            // If someone asked the container to stop, the container engine reports that request before the `die` event.
-            // So once `die` has arrived, no such request can have been missed.
+            // The container engine reports stop requests before the `die` event. So once `die` has arrived, no stop
+            // request has been missed.
             Action::Die(_) => self.missed = false,
             _ => {}
         }

@@ -74,10 +74,9 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// Returns whether the container may match the filter. If so, the caller must request its details from the
-    /// container engine. The result is always `true` if `image` is an id, because the image's name is then unknown. Of
-    /// the container's names, those with a second slash (`/db/web`) are not compared with the filter. They are aliases
-    /// that Docker's `--link` creates.
+    /// Returns whether the container may match the filter, so that its details are worth requesting. A container whose
+    /// image is given only by id always passes, because the filter needs the image's name. Aliases from Docker's
+    /// `--link`, such as `/db/web`, do not count as the container's name.
     #[must_use]
     pub fn may_fit(&self, filter: &Filter) -> bool {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));

@@ -10,8 +10,8 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// The longest prefix that is put before a sample topic. The broker uses this prefix for records that
-/// summarize 30 days of samples. Sample topics are kept short enough to leave room for the prefix.
+/// The broker names a rollup's topic by putting a prefix before the topic of the samples. This is the longest such
+/// prefix, and the producer's topic names must leave room for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length of the longest topic of a container, without the names of the producer and the container.

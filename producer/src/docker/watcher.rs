@@ -243,9 +243,9 @@ impl<'a> Watcher<'a> {
         for _ in 0..PAST_EVENTS_MAX {
             let Ok(event) = timeout(QUIET, events.next()).await else { break };
             let event = event?;
-            // A reopened event stream repeats the last event that was already handled. The repeat is skipped, because
-            // its timestamp is not later than that event's (`told`). Timestamps are compared nowhere else, because a
-            // container engine reports simultaneous events in any order, and its clock may be set back.
+            // A reopened event stream repeats the last handled event, so events up to its time (`told`) are skipped.
+            // Live events are not filtered like this, because the container engine reports simultaneous events in any
+            // order, and its clock may be set back.
             if Some(event.nanos()) > told {
                 self.heard_of(engine, &event).await?;
             }

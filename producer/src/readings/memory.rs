@@ -61,8 +61,8 @@ impl Use {
     }
 }
 
-/// Subtracts the inactive file cache from the memory `usage`, as `docker stats` does. Returns `usage` unchanged unless
-/// the cache is smaller than `usage`.
+/// Subtracts the inactive file cache from the memory `usage`, as `docker stats` does. If the size of the cache is
+/// unknown or at least `usage`, nothing is subtracted.
 #[must_use]
 pub fn without(usage: u64, inactive: Option<u64>) -> u64 {
     usage - inactive.filter(|inactive| *inactive < usage).unwrap_or(0)

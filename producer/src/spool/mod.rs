@@ -38,10 +38,9 @@ use self::segment::{SegmentWriter, frame};
 use crate::docker::roster;
 use crate::outgoing::Outgoing;
 
-/// The maximum difference between the sequence numbers in one segment (a file of the spool). After a restart,
-/// a segment is resent from its start, but a broker detects duplicates only within a window of recent sequence
-/// numbers. This limit is therefore about half of that window. The other half is for the records that were
-/// sent and not yet answered ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]).
+/// The widest range of sequence numbers in one spool file. After a restart the whole file is resent, and a broker
+/// recognizes duplicates only among recent sequence numbers. So this limit plus the limit for unanswered records
+/// ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]) must not exceed the broker's `SEQUENCE_WINDOW`.
 pub const SEGMENT_SPAN_MAX: u64 = 4000;
 
 /// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
@@ -215,8 +214,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Stores records that were already sent to a broker. They get their own file, which is loaded for sending only
-    /// after a restart. They may be older than other records in the spool.
+    /// Saves records that were sent to a broker but not answered, so that they can be sent again after a restart. They
+    /// get their own file, because they may be older than other records in the spool.
     ///
     /// # Errors
     /// When the records cannot be written. None of them is then in the spool.
@@ -298,9 +297,8 @@ impl Spool {
             let path = self.folder.join(file_name(segment.first, to));
             match fs::rename(&segment.path, &path) {
                 Ok(()) => segment.path = path,
-                // The rename failed, so the file's name still contains the old sender name (the producer id by which
-                // brokers recognize repeats). After a restart, brokers may therefore store some of the file's records a
-                // second time.
+                // The file keeps its old name, so after a restart its records are sent under the old producer id.
+                // Brokers detect duplicates by producer id, so they may then store some of these records twice.
                 Err(error) => warn!("{} cannot be renamed: {error}", segment.path.display()),
             }
             segment.sender = to.clone();

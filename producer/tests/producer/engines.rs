@@ -414,9 +414,8 @@ fn one_whose_image_has_lost_its_name_is_watched_on() {
     scene.wait_for("metrics/docker/p1/web/state", |_| true);
     scene.engine.stop();
     wait_for_the_loss(&producer);
-    // While the container engine is stopped, the name of the container's image is given to another
-    // image. The engine then lists the container's image only by its hash. The engine also lists
-    // `/tmp/alias`, the name of a link to the container, before the container's own name.
+    // After its restart, the container engine lists the container differently. The image is shown as a hash, because
+    // its tag has moved to another image. And a link alias, `/tmp/alias`, comes before the container's real name.
     scene.engine.answer(
         "/containers/json",
         json!([

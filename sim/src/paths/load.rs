@@ -19,9 +19,9 @@ const PAYLOAD_BYTES: usize = 100;
 /// The names of the metrics that each simulated container reports.
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
-/// A topic pattern that matches a quarter of the records. With a pattern that matches few topics, the measured
-/// cost would vary between builds. This is because an index tries its topics in hash-table order until it finds
-/// a match, and this order differs between builds.
+/// A topic pattern that matches a quarter of the records. The log's index searches its topics for a match in hash-table
+/// order, which differs between builds. With many matching topics the search always ends early, so the measured cost is
+/// stable.
 pub const QUARTER: &str = "metrics/docker/+/cpu";
 
 /// The number of records in a batch. For comparison, one read from a busy socket returns about ten times this number

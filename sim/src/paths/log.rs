@@ -48,14 +48,13 @@ pub fn append(rounds: u64) -> anyhow::Result<u64> {
 /// Opens a log that has no stored index, so that the index is built. Then searches the log for a topic with this index.
 pub fn index(rounds: u64) -> anyhow::Result<u64> {
     let disk = MemoryDisk::new();
-    // The log is filled with syncs enabled. Without syncs, reopening the log below would rewrite the unsynced data and
-    // so distort the measurement.
+    // Syncs are enabled while the log is filled. Otherwise, reopening the log would rewrite the unsynced data and
+    // distort the measurement.
     let (log, mut driver) = open(&disk, load::log_options())?;
     fill(&log, &mut driver, STORED_ROUNDS)?;
     log.close();
-    // The index exists to find single topics, so one topic is searched for. It must not occur in the log's first block
-    // of records. For a topic in that block, the search would stop partway through the index's hash table of topics,
-    // and the measured cost would depend on the order of that table.
+    // Search for a topic that is not in the log's first block of records. A match in that block would end the scan of
+    // the index's hash table early, so the measured cost would depend on the table's order.
     let topic = load::topic(TOPICS - 1);
     let wanted = |name: &str| name == topic;
     for _ in 0..rounds {

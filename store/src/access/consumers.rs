@@ -22,8 +22,8 @@ pub struct Consumer {
 }
 
 impl Access {
-    /// Registers a consumer. Also returns its position in each partition. This is the stored position if the consumer
-    /// is persistent and was registered before. Otherwise it is the end of the log.
+    /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
+    /// registered before continues at its stored position. Any other consumer starts at the end of the log.
     ///
     /// # Errors
     /// When there are too many consumers, or its position cannot be determined or stored.
@@ -51,8 +51,8 @@ impl Access {
         Ok((Consumer { store: self.store.clone(), id, persistent: connected }, positions))
     }
 
-    /// Waits until the acknowledgements from consumers are durable, up to and including the one whose ticket (serial
-    /// number) is `number`.
+    /// Waits until a consumer's acknowledgement and all earlier ones are durable. `number` is the serial number of that
+    /// acknowledgement.
     ///
     /// # Errors
     /// When they do not become durable in time.

@@ -120,9 +120,8 @@ pub async fn join(
     for peer in named {
         peers.set_address(peer.id, &peer.address);
     }
-    // `claim` writes the incarnation (the random id of the data folder) to disk. This must happen before another broker
-    // learns the incarnation. A single broker has no peers, so it writes the incarnation later, together with the
-    // cluster's id.
+    // `claim` writes the data folder's random id (`incarnation`) to disk. The id must be on disk before another broker
+    // learns it. A broker that creates a cluster alone can postpone the write until it stores the cluster's id.
     if founders.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.claim()?;
     }
@@ -138,8 +137,8 @@ pub async fn join(
     let own = joiner.dir.identity().cluster;
     peers.set_cluster(&own);
     door.set_cluster(&own);
-    // Continue to answer requests to form the cluster (`wishes`), because the broker that sends them may crash, restart
-    // and send them again.
+    // The broker that forms the cluster may restart and ask this broker to join again. So keep answering such requests
+    // (`wishes`).
     let Joiner { mut wishes, .. } = joiner;
     tokio::spawn(async move {
         while let Some((form, answer)) = wishes.recv().await {
@@ -260,9 +259,8 @@ impl Joiner<'_> {
                 let taken = asked.ok().filter(|answer| answer.standing == Standing::Member);
                 let Some(answer) = taken else { return Ok(None) };
                 self.dir.set_cluster(&cluster, Vec::new())?;
-                // `tell` copies the members' addresses into `self.peers`. Here `answer` is the reply to the join
-                // request. It is newer than this function's argument, so it also names brokers that have joined in the
-                // meantime.
+                // Copy the members' addresses into `self.peers`. They are taken from the reply to the join request,
+                // because the earlier reply lacks any brokers that have joined since.
                 answer.tell(self.peers);
                 let name = short_name(&cluster);
                 self.events.info("join", format!("joined cluster {name} as broker {broker}"));
@@ -320,8 +318,8 @@ impl Joiner<'_> {
             while let Err(error) =
                 self.peers.call(id, GroupId::Metadata, Kind::Form, body.clone(), ANSWER_WAIT).await
             {
-                // Stop retrying if another broker already lists this broker as a member. That shows that every broker
-                // has received the cluster's id.
+                // If another broker already lists this broker as a member, the cluster has been formed. Every broker
+                // then has the cluster's id, so stop sending it.
                 let asked = self.ask_all().await;
                 if asked.answers.iter().any(|(_, answer)| answer.has_member(&cluster)) {
                     return with(&form.founders);

@@ -36,8 +36,8 @@ pub(super) struct Hello {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct HelloAnswer {
-    /// The cluster's id. If the asking broker does not know this id and is neither a member nor expected to join, the
-    /// field holds only the cluster's short name. The field is empty until a cluster is formed.
+    /// The cluster's id, or empty until a cluster is formed. The full id is given only to a broker that already knows
+    /// it, is a member, or is expected to join. Any other broker gets the cluster's short name.
     pub(super) cluster: String,
     incarnation: String,
     /// A random id that the broker creates at each start. It is empty if the broker's release is older than
@@ -219,8 +219,8 @@ pub async fn was_let_go(peers: &Peers, incarnation: &str) -> bool {
     answers.iter().any(|answer| answer.lets_go(&cluster))
 }
 
-/// Requests the incarnation (the random id of the data folder) from each broker that is about to create the
-/// cluster. Returns `None` if one of these brokers does not answer, or has lost its disk in the meantime.
+/// Asks each founding member of a new cluster for the random id of its data folder (its incarnation). Returns `None` if
+/// a member does not answer, or has lost its disk since it helped to form the cluster.
 pub async fn founders(
     peers: &Peers,
     own: BrokerInfo,

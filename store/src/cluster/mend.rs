@@ -67,8 +67,8 @@ impl Mender<'_> {
         // After a failed repair, `useless` records which entries were used and why the repair failed. The repair is not
         // repeated with identical entries, because each attempt reads the whole log.
         let mut useless = None;
-        // Without entries, `write` repairs nothing and only reports the damaged ranges (`lacking`). This reads the
-        // whole log, so it is repeated only after an attempted repair, and not for every request to the other brokers.
+        // Calling `write` with no entries just lists the damaged ranges. That reads the whole log, so the list is
+        // refreshed only after an attempted repair.
         let mut lacking = self.write(dir, Vec::new()).await?;
         while !lacking.left.is_empty() {
             let why = match self.fetch(id, &lacking, in_front).await {
@@ -88,8 +88,8 @@ impl Mender<'_> {
                             }
                             Filled::None(why) => {
                                 useless = Some((given, why.clone()));
-                                // Search the log for damage again, by calling `write` without entries. More entries may
-                                // have become unreadable since the last search, and must be requested too.
+                                // More of the log may have become unreadable, so it is searched for damage again. With
+                                // an empty list, `write` only searches and repairs nothing.
                                 lacking = self.write(dir, Vec::new()).await?;
                                 why
                             }
@@ -150,9 +150,9 @@ impl Mender<'_> {
         })
     }
 
-    /// Fetches the lost entries for the first damaged ranges of the log. Each range comes from one broker that has the
-    /// whole range. If no broker has the whole first range, returns the entries that are available. Even this partial
-    /// result is useful: it may show that a later leader has overwritten entries that this log still holds.
+    /// Fetches the entries of the log's first few damaged ranges from other brokers. Each range must come complete from
+    /// one broker. Only the first range may be incomplete, because even a part of it can show that this log holds
+    /// entries that a later leader has overwritten.
     async fn fetch(
         &self,
         id: GroupId,
@@ -188,8 +188,8 @@ impl Mender<'_> {
                     break;
                 }
             }
-            // Stop if no broker can send all entries of this damaged range now (`is_whole`), because asking for the
-            // next range would probably end in another timeout. An incomplete `filling` is kept only for the first
+            // Stop at a damaged range that no broker can send in full, because a request for the next range would
+            // probably time out. The entries that did arrive (`filling`) are kept only if this is the first damaged
             // range.
             let Some(filling) = filling.filter(|f| f.is_whole || fetched.is_empty()) else { break };
             bytes += filling.batches.iter().map(|batch| batch.body.len()).sum::<usize>();
@@ -203,9 +203,8 @@ impl Mender<'_> {
     }
 
     fn wanted<'a>(&self, lacking: &MendReport, hole: &'a Damage, in_front: u64) -> Wanted<'a> {
-        // Entries before the missing ones are fetched only to compare this log with the other broker's. Committed
-        // entries are the same on every broker and need no comparison. So the fetch begins no earlier than the first
-        // uncommitted entry or the first missing entry, whichever comes first.
+        // Up to `in_front` entries before the hole are fetched too, to compare this log with the other broker's.
+        // Committed entries are left out of this comparison, because they are the same on every broker.
         let first = lacking.first.max(self.committed).min(hole.from_index);
         Wanted {
             hole,
@@ -216,7 +215,7 @@ impl Mender<'_> {
     }
 
     /// Asks the broker `peer` for the entries that this broker has lost, and returns those that `peer` has. If `peer`
-    /// has none of them, returns entries that come before the lost ones.
+    /// has none of them, returns earlier entries instead, so that the two logs can be compared.
     async fn fetch_from(
         &self,
         peer: BrokerId,
@@ -256,8 +255,8 @@ impl Mender<'_> {
             }
             let body = to_json(&EntriesWanted { from: next, to: wanted.end() })?;
             let answer = match self.peers.call(peer, id, Kind::Entries, body, ANSWER_WAIT).await {
-                // All lost entries have arrived, so the error concerns only the entry after them. That entry may be
-                // damaged on the other broker, and is not needed.
+                // All lost entries have arrived, so the error is ignored. This request was only for the entry after
+                // them, which the repair does not need and which may be damaged on the other broker.
                 Err(_) if wanted.has_all(&batches) => return Ok(batches),
                 answer => answer?,
             };
@@ -320,8 +319,9 @@ struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
-    /// Returns the exclusive end of the range of entries to fetch. The range includes the first entry after the lost
-    /// entries, provided that this entry is committed.
+    /// Returns the exclusive end of the range of entries to fetch. The range extends one entry past the lost entries,
+    /// or has no limit if they were at the end of the log. The other broker sends only the committed entries of the
+    /// range.
     fn end(&self) -> u64 {
         if self.lost_end.is_some() { u64::MAX } else { self.hole.resume_index.0 + 1 }
     }

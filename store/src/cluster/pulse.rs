@@ -32,8 +32,8 @@ const BEAT: Duration = Duration::from_millis(500);
 /// How long to wait for the reply to a status request.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a broker may be silent before it is shown as dead: the longest time that an election takes, plus the pause
-/// between two status requests.
+/// How long a broker may be silent before it is shown as dead. The value is the longest time that an election takes,
+/// plus the pause between two status requests.
 pub const DEAD_AFTER: Duration = Duration::from_millis(2500);
 
 /// The status of a broker, as it reports it.
@@ -121,8 +121,7 @@ pub struct Seen {
     pub since: Instant,
     /// The status.
     pub status: BrokerStatus,
-    /// The estimated moment at which the other broker read its clock for `status`. The moment is given on this
-    /// machine's monotonic clock.
+    /// An estimate of when the other broker created `status`, by this machine's monotonic clock.
     monotonic_us: u64,
 }
 
@@ -221,8 +220,8 @@ impl Pulse {
         groups.any(|group| group.voters.contains(&broker.0) || group.learners.contains(&broker.0))
     }
 
-    /// Returns whether a broker may be a voter in some Raft group. If a group has no known leader, every broker counts
-    /// as a possible voter.
+    /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
+    /// counts as a possible voter.
     #[must_use]
     pub fn counts_on(&self, broker: BrokerId) -> bool {
         let groups = self.own().groups.into_iter().map(|own| own.group);
@@ -306,9 +305,9 @@ impl Pulse {
     }
 }
 
-/// Returns a Raft group's status as reported by the leader with the newest term. The terms are compared because a
-/// former leader that was cut off may still claim to lead. `own` is this broker's view of the group. Another leader's
-/// report is preferred to `own` if its term is newer, or if the terms are equal and this broker does not lead.
+/// Picks the most current status of a Raft group from this broker's view (`own`) and the other brokers' reports
+/// (`told`). A former leader that was cut off may still claim to lead, so the leader with the newest term wins. Returns
+/// `own` if no leader reports a term at least as new as this broker's.
 pub(crate) fn newest_leader(
     own: GroupStatus,
     told: impl Iterator<Item = GroupStatus>,

@@ -352,9 +352,8 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     ))
 }
 
-/// Refuses to add a broker while the only copy of a log is damaged. A broker that is alone in its cluster skips a
-/// damaged range. With a second broker in the cluster, it would instead wait for a repair that no other broker can
-/// provide.
+/// Refuses to add a broker while the only copy of a log is damaged. A broker skips damaged entries only while it is
+/// alone. Once the new broker had joined, this broker would wait forever for an intact copy of those entries.
 fn check_only_copies(store: &Store) -> Result<(), StoreError> {
     let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
     for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {

@@ -41,10 +41,9 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
-/// Records which consumers are connected, and deletes the positions of expired consumers, until the broker stops. An
-/// expired consumer first gets a grace period in which it can reconnect. Only the leader of the metadata deletes
-/// positions, but every broker tracks the grace period, so that the period does not begin again when a new leader is
-/// elected.
+/// Deletes the positions of consumers that have been disconnected for too long. Runs until the broker stops. Only the
+/// leader of the metadata's Raft group deletes positions. But every broker times the consumers' grace periods, so that
+/// a new leader need not start them again.
 pub async fn expire_consumers(store: Arc<Store>) {
     let (sessions, mut overdue) = (&store.sessions, Overdue::default());
     let expiry = sessions.expiry();
@@ -54,8 +53,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
             let consumers = sessions.overdue();
-            // `barrier` fails while a majority of brokers is unavailable. No consumer can reconnect during such an
-            // outage, so it does not count toward the grace period before a consumer's positions are deleted.
+            // Consumers cannot reconnect while a majority of brokers is unavailable, which makes `barrier` fail. So the
+            // grace period before a consumer's positions are deleted is paused during that time.
             if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
                 continue;
             }

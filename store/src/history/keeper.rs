@@ -35,17 +35,16 @@ const LOOK: Duration = Duration::from_secs(60);
 /// The longest time between two 30-day rollups of the same topic.
 const EVERY_MS: u64 = 6 * HOUR_MS;
 
-/// How far a new 30-day rollup overlaps the previous rollup, in milliseconds. The records of this overlap are
-/// read again, because some samples may have arrived after the previous rollup was written. Samples arrive late
-/// when a producer buffers them while it cannot reach a broker.
+/// When a 30-day rollup is updated, reading starts this many milliseconds before the previous update. This picks up
+/// samples that arrived late, because their producer could not reach a broker.
 const LATE_MS: u64 = 24 * HOUR_MS;
 
 /// The maximum number of topics that are read at once. The new 30-day rollups of this many topics take about 3 MB of
 /// memory.
 const TOGETHER: usize = 128;
 
-/// The size of a batch of 30-day rollups, in bytes. When the collected rollups reach this size, they are stored before
-/// more are collected. The value equals the most that the broker reads from a client's connection at once.
+/// The 30-day rollups are stored in batches of about this many bytes. The broker reads a client's records in chunks of
+/// up to the same size.
 const STORED_BYTES: usize = 256 << 10;
 
 /// Every few hours, writes a rollup of the last 30 days for each topic below `metrics/`. Runs until the broker stops.
@@ -65,9 +64,8 @@ pub async fn keep(store: Arc<Store>) {
 
 /// Writes the 30-day rollups that are due. After an error, the unwritten rollups stay due.
 ///
-/// `read` holds the time at which each topic was last read. Usually, the topic's newest rollup shows this time.
-/// But a topic gets no rollup if it has no numeric values or no samples in the last 30 days, so `read` is needed
-/// for such topics.
+/// `read` remembers when this function last processed each topic. Without it, a topic that yields no rollup would
+/// always be due. Such a topic has no numeric values, or no samples in the last 30 days.
 async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Result<(), StoreError> {
     // Wait until this broker's copy of the log has caught up. Otherwise the 30-day rollups would lack the
     // records that only other brokers have.
@@ -75,8 +73,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     behind.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let now_ms = store.stamp.now_us() / 1000;
     let of_samples = Pattern::new(TOPICS).into_iter().collect::<Vec<_>>();
-    // `held_ms` is how far back the samples in the log reach. If that is less than a day, 30-day rollups are written
-    // more often, so that retention does not delete samples before they are in a rollup.
+    // Samples must get into a rollup before retention deletes them. So if the log holds less than a day of samples
+    // (`held_ms`), rollups are written more often.
     let held_ms = now_ms.saturating_sub(deleted_until_ms(store, &of_samples));
     let every_ms = (held_ms / 4).clamp(HOUR_MS, EVERY_MS);
 
@@ -97,8 +95,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
     });
     let mut due: Vec<_> = due.collect();
     due.sort_unstable();
-    // Topics that have no 30-day rollup yet must be read from the beginning of the log (their start time in `due` is
-    // 0). They form a separate group, so that only the recent part of the log is read for the other topics.
+    // A topic without a 30-day rollup has the start time 0, so it needs the whole log. These topics are read
+    // separately, because the others need only the recent part.
     for alike in due.chunk_by(|(one, _), (next, _)| (*one == 0) == (*next == 0)) {
         for some in alike.chunks(TOGETHER) {
             let from = some.first().map_or(0, |(from, _)| *from);
@@ -202,9 +200,8 @@ fn read_hours(
         parts.extend(samples);
         return Ok(parts);
     }
-    // The topics in `own` have no one-minute or five-minute rollups, so their raw samples must be read. The read above
-    // hit its byte limit (`is_sampled`), because the samples are mixed with all other records in the log. Read them
-    // again one hour at a time, so that each hour gets the full limit.
+    // The topics in `own` must be read from raw samples, and reading the whole time span at once hit the byte limit. So
+    // read them again one hour at a time, which gives each hour the full limit.
     let hours = (span.end - span.start) / HOUR_MS;
     for begin in (0..hours).map(|hour| span.start + hour * HOUR_MS) {
         let end = begin + HOUR_MS;

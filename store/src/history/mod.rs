@@ -51,9 +51,9 @@ struct Kind {
     source: &'static str,
     /// The time that one value of a rollup covers, in milliseconds; 0 for samples.
     ms: u64,
-    /// The maximum number of bytes that one request may read from each partition to find this kind of records. Even
-    /// rollups need many bytes, because they are interleaved with all other records in the log. For example, reading a
-    /// day of one-minute rollups for fifty containers takes 190 MB.
+    /// The maximum number of bytes that one request may read from each partition to find records of this kind. The
+    /// limit must be high even for rollups, because they are scattered among all other records in the log. For example,
+    /// reading a day of one-minute rollups for fifty containers takes 190 MB.
     read_bytes_max: usize,
 }
 
@@ -87,16 +87,16 @@ const TAIL_MS: u64 = 3 * MINUTE_MS;
 /// values that arrive later. Values can be late because a producer buffers them while no broker answers.
 const LATE_MS: u64 = 10 * MINUTE_MS;
 
-/// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. The length of a
-/// step is a whole multiple of that rollup's interval (the time that one of its values covers).
+/// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. Each step covers a
+/// whole number of that rollup's intervals.
 #[must_use]
 pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) -> Grid {
     let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
     let long_ms = span.end - span.start;
     let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // The 30-day rollups (`MONTHS`) outlast retention, but hold only hourly values. They are used if retention has
-    // deleted more than half of `span`, or any part of a `span` of a day or more. If less was deleted, short steps over
-    // the remaining records show more than hourly steps over the whole `span`.
+    // The 30-day rollups (`MONTHS`) still cover the time whose records retention has deleted, but only with hourly
+    // values. This loss of detail is accepted if more than half of `span` is deleted. If `span` is a day or longer, it
+    // is accepted as soon as anything is deleted.
     if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
         return grid(MONTHS.ms);
     }
@@ -125,9 +125,8 @@ fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
 #[must_use]
 pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
     let of_samples = newest(&store.partitions, patterns);
-    // A recent 30-day rollup (`MONTHS`) does not prove that its topic has recent samples, because these rollups are
-    // still written after the samples stop. So the rollups are used only if the samples since `from_ms` may be gone,
-    // that is, if retention has deleted records newer than `from_ms`.
+    // If retention has deleted samples newer than `from_ms`, topics are also found through their 30-day rollups
+    // (`MONTHS`). This is only a fallback, because rollups are still written after a topic's samples have stopped.
     let is_past = from_ms < deleted_until_ms(store, patterns);
     let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
     let of_months = newest(&store.partitions, &months);
@@ -175,8 +174,8 @@ struct Wanted<'a> {
     test: &'a dyn Fn(&str) -> bool,
 }
 
-/// The lines of a chart that are read mainly from the same source, `kind`. A source is either the raw samples or one
-/// type of rollup. Values that this source lacks are filled in from the other sources.
+/// A group of chart lines that have the same main source of data (`kind`): the raw samples, or one type of rollup. Gaps
+/// are filled from the other sources.
 struct Part {
     kind: Kind,
     lines: Series,
@@ -244,9 +243,8 @@ impl Reading<'_> {
                 let end = ts.saturating_add(MONTHS.ms);
                 match told.last_entry() {
                     _ if !has_value => {}
-                    // This is the first hour for which the 30-day rollup has a value, so the rollup's earlier hours are
-                    // known to be empty. Add them to the periods that the rollup covers (`told`), so that they are not
-                    // searched for in finer rollups or in raw samples.
+                    // This is the first hour with a value, so the earlier hours of the 30-day rollup are empty. Mark
+                    // them as covered in `told` too, so that no other rollups or samples are read for them.
                     None => drop(told.insert(by_our_clock(month.begin()).min(ts), end)),
                     Some(mut last) if *last.get() == ts => *last.get_mut() = end,
                     Some(_) => drop(told.insert(ts, end)),
@@ -288,9 +286,9 @@ impl Reading<'_> {
         Ok(whole)
     }
 
-    /// Reads the records in `span` and adds their values to `into`. `test` selects the topics, and `is_new` selects the
-    /// values. For a rollup, both get the topic of the original samples. If the records take too many bytes, only the
-    /// first records of each time step are read.
+    /// Reads the records in `span` and adds their values to `into`. A value is added only if `test` accepts its topic
+    /// and `is_new` accepts its topic and time. For a rollup, the topic checked is that of the samples it summarizes.
+    /// If there is too much to read, only the first records of each time step are read.
     fn read(
         &self,
         kind: Kind,
@@ -332,9 +330,9 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// `part` holds values from coarser rollups. Fills its gaps with values from the finer rollups of `kind`. A gap may
-    /// lie before the first coarse rollup or after the last one. A start or stop of the producer can also leave a gap
-    /// between two coarse rollups.
+    /// Fills the gaps in `part`, a partial query result that was read from coarse rollups. The missing values come from
+    /// the finer rollups of `kind`. Gaps occur before the first coarse rollup, after the last one, and where the
+    /// producer started or stopped.
     fn read_gaps(&self, kind: Kind, part: &mut Part) -> Result<(), StoreError> {
         let Grid { from_ms, to_ms, .. } = self.question.grid;
         let latest = self.latest(kind);
@@ -398,8 +396,8 @@ impl Reading<'_> {
     ) -> Result<(), StoreError> {
         let to_ms = self.question.grid.to_ms;
         let latest = self.latest(SAMPLES);
-        // `goes_on` tells whether a topic may have samples after `end`, the end of its last rollup. It has none if its
-        // newest sample was stored more than `TAIL_MS` before `end`.
+        // `goes_on` tells whether a topic may have samples that are newer than its last rollup, which ends at `end`.
+        // `TAIL_MS` is a margin for differences between clocks.
         let goes_on =
             |topic: &str, end: u64| latest.get(topic).is_some_and(|ms| ms + TAIL_MS >= end);
         let mut behind = part.ends.clone();

@@ -76,17 +76,16 @@ impl Month {
         }
     }
 
-    /// Copies the hourly values of `topic` from `series`, which was just computed from the topic's records. An hour
-    /// keeps its old values if `series` has fewer samples for that hour than this rollup has already counted. This
-    /// happens when some of the hour's records have been deleted.
+    /// Updates this rollup with the hourly values of `topic` in `series`, which was just computed from the log. An hour
+    /// is not updated if its sample count would go down, because some of its records have then been deleted.
     pub(super) fn add_read(&mut self, series: &Series, topic: &str) {
         let mut taken = Vec::new();
         for (field, unit, steps) in series.lines_of(topic) {
             self.unit = unit.map(str::to_owned).or_else(|| self.unit.take());
             let [mean, min, max] = names_of(field);
             for (at, step) in steps {
-                // `lines_of` returns the field `value` first. `taken` collects the hours (`at`) for which `value` is
-                // copied. The other fields are copied only for these hours.
+                // All fields of an hour (`at`) are copied, or none. The field `value` comes first and decides this.
+                // `taken` lists the hours that it has accepted.
                 if field == VALUE {
                     let known = self.place(at).and_then(|place| self.number(COUNT, place));
                     if known.is_some_and(|known| known > step.count) {
@@ -205,8 +204,8 @@ mod tests {
         }});
         let mut month = Month::new(2 * HOUR_MS);
         month.add_older(&self::month(&older));
-        // The older rollup counted two samples in each hour. Only one sample of the first hour is read now, so that
-        // hour keeps its old values. Two samples of the second hour are read, so that hour gets new values.
+        // An hour is replaced only if at least as many samples are read as the older rollup counted, here two. So the
+        // first hour (one sample) keeps its old values, and the second hour (two samples) gets new ones.
         month.add_read(&series(&[(1, 9.0), (HOUR_MS, 8.0), (HOUR_MS + 1, 8.0)]), "t");
         let shown = shown(month);
         assert_eq!(shown["hours"]["value"], json!([5.0, 8.0]));

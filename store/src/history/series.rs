@@ -121,9 +121,8 @@ impl Series {
         has_value
     }
 
-    /// Adds the mean, minimum and maximum of each requested field of a rollup. `number` returns the value of a field by
-    /// its name. Returns whether the rollup has any of the requested fields. In a rollup, the minimum and the maximum
-    /// of the field `value` are simply named `min` and `max`.
+    /// Adds a rollup to the series: the mean, minimum and maximum of each requested field. `number` looks up a field of
+    /// the rollup by name. Returns whether the rollup has any of the requested fields.
     pub(super) fn add_rollup(
         &mut self,
         topic: &str,
@@ -167,8 +166,8 @@ impl Series {
         })
     }
 
-    /// Merges the values of `further` into this series. If `further` was read from only a part of the records, the
-    /// whole series is marked as sampled.
+    /// Merges the values of `further` into this series. If `further` is based on only some of the records (`SAMPLED`),
+    /// the merged series is marked that way too.
     pub(super) fn join(&mut self, further: Self) {
         if further.source == SAMPLED {
             self.source = SAMPLED;

@@ -108,10 +108,9 @@ impl Foundation<'_> {
     }
 }
 
-/// Sets the flag in `broker.json` which says that the data folder has a log for every partition. Once the flag is set,
-/// a missing log counts as lost. In a cluster, this function waits until the file is on disk, because the other brokers
-/// rely on these logs. A single broker does not wait. If it crashes before the write, it sets the flag at its next
-/// start.
+/// Records in `broker.json` that the logs of all partitions have been created. From then on, a missing log counts as
+/// lost. A broker in a cluster waits for this write, because the other brokers rely on its logs. A single broker writes
+/// in the background, and repeats the write at its next start if a crash prevented it.
 pub(super) fn note_complete(data_dir: &Arc<DataDir>, has_others: bool) -> Result<(), NodeError> {
     if has_others {
         return Ok(data_dir.set_complete()?);

@@ -37,9 +37,9 @@ use crate::replication::{GroupId, Peers, Role};
 /// the cost per batch negligible, and small enough that reading a whole batch for one record wastes little.
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
-/// A batch of this many bytes or more is not joined with others, because joining would copy its bytes for no gain. A
-/// limit of 32 KiB would be too low. If many clients send batches slightly above 32 KiB and wait for each sync, not
-/// joining their batches halves the throughput.
+/// A batch of this many bytes or more is not joined with others, because joining would copy its bytes for no gain. The
+/// value must not be much lower: 32 KiB halves the throughput when many clients send batches just above that size and
+/// wait for each sync.
 const ALONE_BYTES: usize = 64 << 10;
 
 /// The pause before batches are sent to the same leader again. A leader refuses batches immediately while it hands over
@@ -66,9 +66,8 @@ pub(super) struct ActorState {
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// Set during the pause before the actor tries again to send batches to the partition's leader. Holds this broker's
-    /// Raft role at the start of the pause, and the time at which the pause ends. No batches are sent during the pause,
-    /// unless the role changes.
+    /// After a failure, the actor pauses before it sends batches to the partition's leader again. It waits until the
+    /// stored time, or until this broker's Raft role differs from the stored role.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -134,10 +133,9 @@ impl Actor {
         }
     }
 
-    /// Takes back the `Leading` (the object that stores records), which an idle actor lends to callers. If a caller is
-    /// still writing with the `Leading`, perhaps to a disk that hangs, the actor waits for that caller. Meanwhile, the
-    /// actor queues batches from the mailbox, and returns an error for those that time out. No caller can overtake the
-    /// queued batches, because the actor is the next to get the lock.
+    /// Takes back the partition's writer (`Leading`), which this actor lends to callers while it is idle. This can take
+    /// long if a caller is writing to a disk that hangs. So the actor meanwhile queues new batches, and fails those
+    /// that time out. No caller can overtake them, because the actor is next in line for the writer's lock.
     async fn take_back(&mut self) {
         let mut leading = std::pin::pin!(self.inbox.take_back());
         loop {
@@ -258,18 +256,17 @@ impl Actor {
         }
     }
 
-    /// Adds a batch to the end of the queue. The batch may contain records that another broker forwarded. Such records
-    /// are refused if the stream on which they arrived is closed, or if this broker no longer leads in the Raft term
-    /// for which that stream was opened.
+    /// Adds a batch to the end of the queue. Other brokers forward records over streams, and each stream is valid for
+    /// one Raft term. Forwarded records are refused unless their stream is still open and this broker still leads in
+    /// that term.
     fn take_in(&mut self, parcel: Parcel) {
         let role = self.state.role;
         let kept = parcel.keep(|w| self.may_come_in(w, role), |other| self.turn_away(other));
         self.state.queue.extend(kept);
     }
 
-    /// Called when this broker's role changes. Checks the queued records that other brokers forwarded. They stay queued
-    /// only if the stream on which they came is still open, and this broker still leads in that stream's term.
-    /// Otherwise they are refused.
+    /// Rechecks the queued records from other brokers after this broker's role has changed. A record is refused if its
+    /// stream has closed, or if this broker is no longer the leader of the term for which the stream was opened.
     fn send_back(&mut self) {
         for parcel in std::mem::take(&mut self.state.queue) {
             self.take_in(parcel);
@@ -321,8 +318,9 @@ impl Actor {
         Parcel::join(parcels)
     }
 
-    /// Returns the next batch to send: the first in the queue, or the first in the mailbox if the queue is
-    /// empty. Forwarded records that can no longer be accepted are sent back to the broker that forwarded them.
+    /// Returns the next batch to send. Batches in `queue` come before new ones from `inbox`. Records that another
+    /// broker has forwarded are refused if they can no longer be accepted, for example because this broker no longer
+    /// leads.
     fn take(&mut self) -> Option<Parcel> {
         let role = match &self.state.way {
             Way::Leading(leading) => Role::Leads(leading.term()),

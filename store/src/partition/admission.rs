@@ -42,8 +42,8 @@ impl LetIn {
 /// The result for one record of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Each {
-    /// The record is stored as record `nth` of the Raft proposal with the id `number`. If that proposal was made for an
-    /// earlier batch, this record is a duplicate of a record in that batch.
+    /// The record is at position `nth` in the Raft proposal with the id `number`. For a duplicate, the fields point to
+    /// the original record, which may be in an earlier proposal.
     In { number: u64, nth: u32 },
     /// The record needs no proposal, because it is already stored or its sequence number is too old.
     Known(Outcome),
@@ -139,9 +139,9 @@ fn pick(body: &Body, number: u64, each: &[Each]) -> Option<Body> {
     (!builder.is_empty()).then(|| builder.finish())
 }
 
-/// Returns where the records of a batch are stored. Call this after the batch's Raft proposal is stored. `base` maps
-/// the id of a proposal to the offset of its first record. The result is `None` if a record, or the earlier record that
-/// it duplicates, is in a proposal that was not stored.
+/// Returns the offsets of a batch's records, once its Raft proposal is stored. A duplicate gets the offset of the
+/// original record. `base` maps the id of a proposal to its first offset. Returns `None` if one of the proposals
+/// involved was not stored.
 pub(super) fn place(each: &[Each], base: impl Fn(u64) -> Option<Offset>) -> Option<Placed> {
     let outcomes = each.iter().map(|each| match each {
         Each::Known(outcome) => Some(*outcome),

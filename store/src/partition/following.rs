@@ -43,8 +43,7 @@ use crate::replication::{Answers, GroupId, Kind, PeerError, Peers};
 const BATCHES_MAX: usize = 16;
 
 /// The limit on bytes that were forwarded to the leader and are not answered yet. At the limit, no further batch is
-/// sent. A gigabit link needs 30 ms to carry this amount. A leader answers sooner, so the limit does not leave the link
-/// idle.
+/// sent. This is enough to keep a gigabit link busy for 30 ms, and a leader answers sooner than that.
 const BYTES_MAX: usize = 4 << 20;
 
 /// How long a broker waits for a leader to say that it accepts batches. A broker in the same network answers within

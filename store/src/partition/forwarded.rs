@@ -29,8 +29,8 @@ use crate::replication::{Answers, PeerError, Role};
 /// broker stops reading, and TCP makes the senders wait.
 const BYTES_MAX: u32 = 16 << 20;
 
-/// The maximum number of batches of one stream that wait for their answers. It is higher than the number of batches
-/// that another broker sends before it waits for answers.
+/// The maximum number of unanswered batches in one stream from another broker. That broker stops sending and waits for
+/// answers before it reaches this limit.
 const BATCHES_MAX: usize = 64;
 
 /// Accepts other brokers' records for one partition. Clones share one memory limit.

@@ -194,8 +194,8 @@ impl Leading {
         }
         let Admitted { body, let_in, each } = admitted;
         let settled = match body {
-            // This batch has no new records. It only repeats records of earlier batches that are still in progress. It
-            // gets a dummy result, which is queued behind their results, so that it is answered after them.
+            // This batch only repeats records of earlier batches that are still being stored. It must be answered after
+            // those batches, so it is queued behind them with a dummy result.
             None => Box::pin(ready(Ok(Applied { base_offset: Offset(0) }))),
             Some(body) => {
                 let proposal = Proposal::records(self.raise(body));
@@ -220,10 +220,9 @@ impl Leading {
         stored.read(|table| admission::admit(&parcel.body, self.number, table, &on_their_way))
     }
 
-    /// Shifts the timestamps of a batch, if necessary, so that they come after the partition's newest timestamp.
-    /// Timestamps then increase even if brokers with different clocks accepted the records. A newest timestamp that is
-    /// far ahead of this broker's clock is ignored, so that timestamps return to the correct time. The encoded records
-    /// are not changed, because they store their times relative to the batch's first timestamp.
+    /// Shifts a batch's timestamps so that they come after the partition's newest record, even if the brokers' clocks
+    /// differ. If that record is far in the future, its timestamp is considered wrong and is ignored. Only the batch's
+    /// first and last timestamps need to change, because each record stores its time relative to the first.
     fn raise(&mut self, body: Body) -> Body {
         let first_time_us = self.learnt.stamp.follow_us(body.first_time_us, self.newest_us);
         let lasts_us = body.last_time_us - body.first_time_us;
@@ -274,8 +273,8 @@ impl Leading {
         self.refuse_overtaken();
     }
 
-    /// Returns an error to the callers of the batches in `refused`, which were not appended to the log. A later batch
-    /// may already be stored, so sending the refused batches again could change the order of the records.
+    /// Fails the batches that were not appended to the log (`refused`), instead of retrying them. A later batch may
+    /// already be stored, so a retry could change the order of the records.
     fn refuse_overtaken(&mut self) {
         for parcel in self.refused.drain(..) {
             parcel.refuse(&ProduceError::NotStored("the leader of the partition changed".into()));

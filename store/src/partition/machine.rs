@@ -48,8 +48,8 @@ pub struct RecordMachine {
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     topics: SavedTopics,
-    /// The sequence numbers of records, in the format of AKLight's first version. The current version writes an empty
-    /// list, because the first version cannot read a checkpoint without this field.
+    /// The producers' sequence numbers, as AKLight's first version stored them. The field is now written as an empty
+    /// list, only so that the first version can still read the checkpoint.
     producers: SavedPairs,
     /// The sequence numbers of stored records, by producer. Checkpoints that the first version of AKLight wrote do not
     /// have this field.

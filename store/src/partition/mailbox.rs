@@ -53,8 +53,8 @@ pub(super) struct Inbox {
 /// then store small batches in their own threads.
 #[derive(Default)]
 struct Seat {
-    /// Holds the object that stores records while the partition's actor has lent it to callers, and `None` at other
-    /// times. Locked while a caller uses the object.
+    /// The leader's state, which is needed to store records. The partition's actor puts it here while idle, so that
+    /// callers can lock it and store records themselves. `None` at other times.
     free: Mutex<Option<Leading>>,
     /// Notified when there is something for the actor to do.
     woken: Notify,
@@ -139,9 +139,9 @@ impl Inbox {
         async move { seat.woken.notified().await }
     }
 
-    /// While the partition's actor is idle, it lends the leader's state (`Leading`) to the tasks that submit records,
-    /// so that they can write to the log themselves. This function takes the state back. Afterwards, these tasks must
-    /// pass their records to the actor.
+    /// Takes the leader's state (`Leading`) back for the partition's actor. An idle actor lends this state to the tasks
+    /// that submit records, so that they can write to the log directly. After this call, they must go through the actor
+    /// again.
     pub(super) fn take_back(&self) -> impl Future<Output = Option<Leading>> + Send + use<> {
         let seat = self.seat.clone();
         async move { seat.free.lock().await.take() }

@@ -43,10 +43,10 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    /// Returns a parcel with the records of one caller, and a channel for the answer. The answer says where the records
-    /// are stored or why they are not. It takes at most a little longer than [`PRODUCE_WAIT`]. `once` counts the
-    /// records that have a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is
-    /// released when their outcome is known.
+    /// Returns a parcel with the records of one caller, and a channel for the answer. The answer arrives within about
+    /// [`PRODUCE_WAIT`], and says where the records are stored or why they are not. `once` counts the records that have
+    /// a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is released when their
+    /// outcome is known.
     #[must_use]
     pub fn new(
         body: Body,
@@ -87,12 +87,10 @@ impl Parcel {
         self.waiting.iter().all(|waiting| waiting.answer.is_none())
     }
 
-    /// Joins parcels into one, in their order. Returns `None` if there are no parcels.
+    /// Joins batches (parcels) into one, in their order. Returns `None` if there are none.
     ///
-    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel. Otherwise a
-    /// batch with parcels from two brokers would span the whole difference between their clocks. Each such batch would
-    /// push the partition's timestamps further into the future, because the leader shifts every batch to begin after
-    /// the end of the previous batch.
+    /// Time gaps between the parcels are removed, because they may come from brokers whose clocks differ. A partition's
+    /// timestamps never go back, so such gaps would add up and push the timestamps into the future.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();

@@ -32,8 +32,8 @@ use crate::stats::Stats;
 /// can fill the rest of a small disk within seconds.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The number of disk space checks between two retention runs. A run applies the age and size limits of each partition.
-/// Once in ten checks is often enough, because a segment usually holds minutes of records.
+/// The age and size limits of each partition are applied once in this many disk space checks. That is often enough,
+/// because retention deletes whole segments, and a segment usually takes minutes to fill.
 const LOOKS: u32 = 10;
 
 /// The part of the disk's available space that records may use, in percent. The rest is for the compression of a
@@ -74,9 +74,9 @@ impl Keeper {
     /// Applies retention until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut is_told = false;
-        // `room` tracks the most disk space that was recently available for records. For the time before the broker
-        // started, this is not known. Assume the whole disk, so that no record is deleted too early. If the broker has
-        // no records yet, there is no such risk. The estimate then starts at 0, and only the measured space counts.
+        // `room` tracks the most disk space that was recently available for records. At startup there are no
+        // measurements yet, so assume the whole disk: a low guess could delete records too early. A broker without
+        // records has nothing to lose, so it starts at 0.
         let is_empty = self.partitions.iter().all(|p| p.log.bounds().end_offset.0 == 0);
         let mut room = self.disk_bytes.map(|bytes| Room::new(if is_empty { 0 } else { bytes }));
         let mut shortage = Shortage(0);
@@ -122,9 +122,8 @@ impl Keeper {
         loop {
             let kept = self.kept_bytes();
             if kept <= bytes_max / 100 * TOLD_PERCENT {
-                // On a small disk, deleting one segment is enough to bring `kept` below the warning level
-                // (`TOLD_PERCENT`). The broker would then repeat its warning each time `kept` grows back. So `is_told`
-                // is cleared, which allows a new warning, only when `kept` has fallen to half of `bytes_max`.
+                // Allow a new warning about disk space only when usage has fallen to half of the limit. Otherwise, on a
+                // small disk, the warning would be repeated each time a segment is deleted and the log grows back.
                 return is_told && kept > bytes_max / 2;
             }
             if self.can_compress().await {
@@ -137,8 +136,8 @@ impl Keeper {
                 );
                 self.events.warn("retention", text);
             }
-            // Users must be warned before records are deleted. If `is_told` is false, the warning was only just given,
-            // so deletion waits for the next call, a second later.
+            // Users must be warned before records are deleted. If this call has just given the warning (`!is_told`),
+            // deletion waits for the next call, a second later.
             if !is_told || kept <= bytes_max {
                 return true;
             }
@@ -217,8 +216,8 @@ struct Shortage(u32);
 impl Shortage {
     /// Notes the free space, and returns how many bytes must be freed. That is usually 0.
     fn note(&mut self, free: u64, reserve_bytes: u64) -> u64 {
-        // New records are refused when only `reserve_bytes` are free. So the disk already counts as nearly full when
-        // less than twice that amount is free.
+        // New records are refused when only `reserve_bytes` are free. To delete old records before that happens, the
+        // disk counts as nearly full at twice that amount.
         let is_short = free < 2 * reserve_bytes;
         self.0 = if is_short { self.0 + 1 } else { self.0.saturating_sub(1) }.min(2 * SHORT_LOOKS);
         let lasts = is_short && self.0 > SHORT_LOOKS;
@@ -241,8 +240,8 @@ async fn apply(
     }
     let mut dropped = counts(partition, upto)?;
     if let Some(taken) = cut_short {
-        // A crash interrupted an earlier purge, which had already subtracted the records up to index `taken` from each
-        // topic's record count. They are left out of `dropped`, so that they are not subtracted twice.
+        // A crash interrupted an earlier purge. That purge had already subtracted the records up to index `taken` from
+        // the topics' record counts, so these records must not be subtracted again.
         for (topic, records) in counts(partition, taken)? {
             dropped.entry(topic).and_modify(|count| *count = count.saturating_sub(records));
         }

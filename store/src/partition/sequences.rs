@@ -35,9 +35,8 @@ use serde::{Deserialize, Serialize};
 /// from filling the memory. It is high enough, because a real cluster has at most thousands of producers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. This many runs take
-/// 24 MiB, and are 64 for each of [`PRODUCERS_MAX`] producers. 64 runs last a producer for a minute, even if it begins
-/// a new run every second.
+/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. They take 24 MiB.
+/// Even with [`PRODUCERS_MAX`] producers, each gets 64 runs, which is a minute of history at one new run per second.
 const RUNS_MAX: usize = 1 << 20;
 
 /// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.
@@ -297,8 +296,8 @@ impl Run {
         (nth < self.len).then(|| Offset(self.offset.0 + nth))
     }
 
-    /// Whether `sequence` and `offset` directly follow the run's last sequence number and last offset. The caller must
-    /// not pass values below the run's first sequence number and first offset.
+    /// Whether a record with this `sequence` and `offset` comes directly after this run of consecutive records. Neither
+    /// value may lie before the start of the run.
     fn is_followed_by(&self, sequence: u64, offset: Offset) -> bool {
         sequence - self.first == self.len && offset.0 - self.offset.0 == self.len
     }
@@ -400,8 +399,8 @@ mod tests {
             |table: &Table| table.producers.values().map(|p| p.runs.capacity()).sum::<usize>();
         assert!(sequences.read(room) <= 4 * RUNS_MAX);
         assert!(matches!(look(&sequences, "p0", 1), Known::Forgotten(_)));
-        // The table is full, but a producer with few runs (ranges of consecutive sequence numbers) loses none of them.
-        // It does not matter whether it sent its records before the other producers ("early") or after them ("late").
+        // The table of sequence numbers is full. It must still remember all numbers of a producer that needs little
+        // space, whether that producer came before the others ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
             assert_eq!(look(&sequences, "early", n), Known::Stored(Offset(n)));
         }

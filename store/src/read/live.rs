@@ -103,8 +103,8 @@ impl Live {
     /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never past a
     /// record that still has to be sent for another subscribed pattern.
     ///
-    /// A client may have received a record over an earlier connection, and acknowledge it before this connection has
-    /// sent it. A client with only one pattern has then received all earlier records too, so they are not sent again.
+    /// After reconnecting, a client may acknowledge a record that this connection has not sent yet. If the client has
+    /// only one pattern, delivery skips past that record, because the client has all earlier ones too.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
         let (at, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {
@@ -189,9 +189,8 @@ impl Live {
         Ok(pushed)
     }
 
-    /// Returns a filter that selects which of a partition's records to send to the subscriptions, starting at `from`.
-    /// `end` is the high watermark. `met` is a counter that lets the caller limit the work: the filter increments it
-    /// for each node visited in the tree of subscribed patterns.
+    /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the high
+    /// watermark `end`. The filter counts its pattern-matching steps in `met`, so that the caller can limit the work.
     #[must_use]
     pub fn due<'a>(
         &'a self,
@@ -238,9 +237,8 @@ impl Due<'_> {
     ) -> Result<Offset, StoreError> {
         let end = self.end;
         if !reader::is_near(self.from, end) {
-            // `next_with_topics` searches the log's index for the next records with a wanted topic. The index is locked
-            // meanwhile, so the search must be short. Once too many patterns have been compared (`is_out_of_time`),
-            // `wanted` accepts every topic, which ends the search. The records are then filtered after they are read.
+            // The search for the next wanted record locks the log's index, so it must be short. If it takes too long,
+            // `wanted` accepts any topic, which ends the search. Unwanted records are filtered out later.
             let wanted = |topic: &str| self.is_out_of_time() || self.is_wanted(topic);
             self.from = partition.log.next_with_topics(self.from, end, &wanted);
         }
@@ -288,8 +286,8 @@ impl Due<'_> {
         self.live.changes
     }
 
-    /// Whether no subscription has already read past the offset `from` in this partition. If none has, a record's topic
-    /// alone decides whether the record is sent.
+    /// Whether all subscriptions are at or before `from`, the offset at which this read of the partition starts. If so,
+    /// none has seen these records yet, and the topic alone decides whether a record is sent.
     #[must_use]
     pub fn is_even(&self) -> bool {
         self.live.furthest[self.partition.0 as usize] <= self.from
@@ -313,8 +311,8 @@ impl Due<'_> {
         any
     }
 
-    /// Whether the record at `offset` must be sent to the subscriber. It must if a subscription that matches `topic`
-    /// has not passed `offset` yet, and the record was not already sent for another subscription.
+    /// Whether the record at `offset` must be sent to the subscriber. Several of its subscriptions may match `topic`.
+    /// The record is sent if one of them still needs it and none of them has delivered it already.
     #[must_use]
     pub fn is_due(&self, offset: Offset, topic: &str) -> bool {
         let at = self.partition.0 as usize;

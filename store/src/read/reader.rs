@@ -11,9 +11,9 @@ use crate::partition::Partition;
 /// little, and small enough that many readers can each have a buffer of this size.
 const READ_BYTES: usize = 256 << 10;
 
-/// The size in bytes of the first read, and of each read that follows skipped records. This is roughly the amount of
-/// data that one block of the log's index covers. Records are skipped only if the wanted topics are rare, so a larger
-/// read would mostly return records of other topics.
+/// The size in bytes of the first read, and of each read after the reader has skipped ahead in the log. The reader
+/// skips ahead only if the wanted topics are rare, so a large read would mostly return unwanted records. One block of
+/// the log's index covers about this many bytes.
 const FIRST_READ_BYTES: usize = 16 << 10;
 
 /// The maximum number of records that are scanned without an index. For so few records, an index lookup would take

@@ -168,8 +168,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Skips to the next offset that may hold a wanted record, and reads from there. Whole batches are stored in
-    /// `self.batches`. If only a part of a batch was read, that part is returned, unless it cannot hold a wanted
+    /// Skips to the next offset that may hold a wanted record, and reads from there. A read yields either whole batches
+    /// or one part of a large batch. Whole batches go into `self.batches`. A part is returned if it may hold a wanted
     /// record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;

@@ -138,10 +138,9 @@ fn walk_stretch(
         for batch in &batches {
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let came_in_us = when.came_in_us(base_offset, first_time_us);
-            // If the batch's timestamp (`first_time_us`) is far in the future, it is wrong, and `came_in_us` is an
-            // earlier estimate of when the batch really arrived. Timestamps never decrease in this part of the
-            // partition, so all later batches are in the future too and get the same estimate. If the estimate is
-            // before `span`, none of them is wanted, and the search can stop.
+            // `came_in_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
+            // arrival time was estimated. Timestamps never decrease within `stretch`, so all its remaining batches get
+            // the same estimate. So if the estimate is before `span`, the search can stop.
             let is_before = came_in_us < first_time_us && came_in_us < span.start;
             if is_before || came_in_us >= span.end {
                 return Ok(true);

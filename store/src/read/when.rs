@@ -25,8 +25,8 @@ pub struct Stretch {
     pub from: Offset,
     /// The offset after the last record of this part of the partition.
     pub end: Offset,
-    /// The latest time at which these records can have been received. It is the time at which a later part of the
-    /// partition (`Stretch`) began, or the current time if there is no later part.
+    /// An upper bound on the time at which these records were received. They arrived before all later parts of the
+    /// partition, so this is the earliest start time of those parts, and at most the current time.
     over_us: u64,
 }
 
@@ -47,9 +47,8 @@ impl<'a> When<'a> {
     /// Returns the parts of the partition in which timestamps never decrease, in order.
     pub fn stretches(&self) -> &[Stretch] {
         self.stretches.get_or_init(|| {
-            // A stretch is a part of the log in which timestamps never decrease. `over_us` is the latest time at which
-            // its records can have been received. They were received before any later stretch began, so `over_us` is at
-            // most the start time of each later stretch.
+            // The records in one part of the log were received before any later part began. So the loop goes backwards,
+            // and keeps the earliest start time of the later parts in `over_us`.
             let (mut end, mut over_us) = (Offset(u64::MAX), self.now_us);
             let mut stretches: Vec<_> = (self.partition.log.times().into_iter().rev())
                 .map(|Times { from, begin_us }| {

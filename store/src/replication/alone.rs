@@ -50,8 +50,8 @@ pub(super) struct Alone {
     applying: Mutex<()>,
     /// The index of the first entry that is not synced to disk yet.
     synced: AtomicU64,
-    /// Wakes the task that applies entries. This is needed when an entry was synced, and the caller that proposed the
-    /// entry will not apply it itself.
+    /// Wakes the background task that applies synced entries. The task handles the entries that their proposers do not
+    /// apply themselves.
     woken: Notify,
     /// Why no more entries can be written, or `None` if they can.
     failed: watch::Sender<Option<String>>,
@@ -187,8 +187,8 @@ impl Alone {
         order.index += 1;
         order.offset = Offset(order.offset.0 + u64::from(records));
         drop(order);
-        // If the entry is synced already, this call applies it. Otherwise a background task applies it after the sync.
-        // Clearing `is_here` tells the log's callback to wake that task.
+        // If the entry is already synced, apply it here. Otherwise a background task applies it: once `is_here` is
+        // false, the end of the sync wakes that task.
         is_here.store(false, Ordering::SeqCst);
         if self.synced.load(Ordering::SeqCst) > index {
             self.apply();

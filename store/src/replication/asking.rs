@@ -66,9 +66,8 @@ impl Group {
     pub async fn barrier(&self, wait: Duration) -> Result<(), ProposeError> {
         if self.state.is_only_copy() && matches!(self.role(), Role::Leads(_)) {
             // There is nothing to wait for: no other broker has a copy, and this broker applies each entry before it
-            // acknowledges it. The role is checked too, because `is_only_copy` can be wrong on a broker that has just
-            // joined. That broker may be replaying entries from a time when another broker had the only copy, but it is
-            // not the leader.
+            // acknowledges it. The role is checked too, because `is_only_copy` can be wrongly true on a new follower
+            // that is still replaying old entries.
             return Ok(());
         }
         let until = Instant::now() + wait;

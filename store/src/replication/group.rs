@@ -62,9 +62,9 @@ pub struct GroupConfig {
 /// How a new Raft group begins. A group that already has stored state ignores this setting.
 #[derive(Debug, Clone)]
 pub enum Begin {
-    /// The listed brokers have copies, and this broker is one of them. Each broker writes the group's first
-    /// entry by itself, so the group can begin even if some of them are not running. The first broker of the
-    /// list starts an election at once.
+    /// The new Raft group consists of the listed brokers, including this one. Each writes the first log entry by
+    /// itself, so the group can begin even if some of them are not running. The first broker of the list starts an
+    /// election at once.
     With(Vec<Peer>),
     /// Other brokers already have copies of the log, and will send the existing entries to this broker.
     Join,
@@ -92,8 +92,8 @@ pub struct GroupStatus {
 pub struct Group {
     pub(super) id: GroupId,
     core: Arc<RwLock<Core>>,
-    /// A group with only one copy is run by [`Alone`] instead of openraft. This lock is held while openraft takes over
-    /// such a group. The `bool` says whether the group was shut down.
+    /// Held while the group switches to openraft from [`Alone`], the code that runs a group with only one replica. The
+    /// `bool` says whether the group was shut down.
     opening: Arc<Mutex<bool>>,
     pub(super) state: StateMachine,
     pub(super) peers: Arc<Peers>,
@@ -207,9 +207,8 @@ impl Group {
         self.checkpoint().await?;
         self.roles.send_replace(Role::Nobody);
         let closed = alone.close().await;
-        // `closed` is an error if the log has failed. In that case, `follow_roles` restores the Raft role that this
-        // broker gave up above. The log then stays readable, although it cannot be written until the broker is
-        // restarted.
+        // Closing fails if the log has failed. `follow_roles` then makes this broker the leader again, so that the log
+        // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
         let raft = start_raft(self.id, &self.peers, self.log_store(), &self.state, &self.terms);
         let raft = match raft.await {
@@ -361,9 +360,8 @@ impl Group {
         tokio::spawn(async move { state.try_checkpoint().await });
     }
 
-    /// Proposes an entry. It comes after all entries that the same caller has proposed before. The entry is appended
-    /// only if this broker has been the leader without a break since its election in `term`. So no entry that is
-    /// unknown to the caller can precede the new one in the log.
+    /// Proposes an entry. A caller's entries are appended in the order in which it proposes them. An entry is appended
+    /// only if this broker still leads in `term`, so no entry that is unknown to the caller can precede it in the log.
     ///
     /// # Errors
     /// When the group has stopped.

@@ -214,9 +214,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let (done, waiting) = oneshot::channel();
-        // The log needs `end_offset`, the offset that follows the last purged entry (`upto`). If the log never
-        // contained `upto`, the offset comes from the installed snapshot (`known`). If there is no such snapshot, the
-        // log's own end offset is used, because no records are known between the log's end and `upto`.
+        // The purge may go past the end of the log. The log then has to be told the offset of its next record
+        // (`end_offset`). The installed snapshot provides that offset (`known`). Without a snapshot, the log keeps its
+        // current end offset.
         let bounds = self.log.bounds();
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);
         let known = self.state.end_of(upto);

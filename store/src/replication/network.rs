@@ -39,8 +39,8 @@ use super::transport::{Answers, GroupId, Kind, PeerError};
 use super::types::{LogId, Snapshot, Types, Vote};
 use super::wire;
 
-/// How long a follower may take to acknowledge entries. This is much longer than the slowest sync of a healthy disk,
-/// but it does not exceed the duration of a few elections.
+/// How long a follower may take to acknowledge entries. The limit is far above the time that a healthy disk needs for a
+/// sync, yet no longer than a few Raft elections take.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a call waits for the answer to one message. openraft's own limit is one heartbeat interval. That
@@ -251,8 +251,9 @@ impl RaftNetworkV2<Types> for Client {
 type Owed = Arc<Mutex<VecDeque<Option<LogId>>>>;
 
 /// Converts a follower's answers to the form that openraft expects. If an answer is due and the follower is silent for
-/// [`ANSWER_WAIT`], the stream ends with an error. Each answer names the follower's last entry. If two consecutive
-/// answers will name the same entry, the first is dropped, because it could be mistaken for the second.
+/// [`ANSWER_WAIT`], the stream ends with an error. When several messages in a row end at the same log entry, their
+/// answers look alike. Only the last of these answers is passed on, because openraft could mistake an earlier one for
+/// it.
 fn watched(
     answers: Answers,
     owed: Owed,
@@ -298,8 +299,8 @@ mod tests {
     use super::*;
 
     /// Simulates a follower. A test sends the follower's answers into `answer` one by one, and reads from `told` what
-    /// openraft would receive. The constructor `of` takes one number for each message that the leader has sent: the
-    /// index of the message's last entry. All entries are in the same term.
+    /// openraft would receive. `Told::of(&[5, 9])` means that the leader has sent two messages, which end with entries
+    /// 5 and 9 of the same term.
     struct Told {
         answer: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
         told: BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>>,
@@ -326,9 +327,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_is_not_taken_for_a_later_message_without_entries() {
-        // Entry 661 was sent, followed by two empty messages that only say that it is committed. So three
-        // answers report 661. Only the last answer proves that the follower still accepted this leader at
-        // the time of the last message.
+        // The leader sent entry 661 and then two messages without entries, so the follower answers 661 three times.
+        // Only the third answer is passed to openraft, because only it proves that the follower still accepted this
+        // leader at the time of the last message.
         let mut told = Told::of(&[660, 661, 661, 661, 662]);
         assert_eq!(told.after(660), Some(660));
         assert_eq!(told.after(661), None);

@@ -48,8 +48,9 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     tokio::spawn(async move {
         loop {
             let (now, is_settled) = {
-                // Keep `metrics` borrowed while `server` is read, so that openraft cannot update `metrics` between the
-                // two reads. Such a change would count as already seen, and `changed()` below would not report it.
+                // `metrics` and `server` are borrowed together, so that openraft cannot update either while they are
+                // compared. An update between the two reads could count as already seen, and `changed()` below would
+                // not report it.
                 let (metrics, server) = (metrics.borrow_watched(), server.borrow_watched());
                 (role_of(&metrics, me), is_settled(&metrics, &server))
             };
@@ -63,9 +64,8 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     });
 }
 
-/// Whether it is enough to watch openraft's server metrics (`server`) for the next change of this broker's role. If
-/// not, the caller must watch the full `metrics`, which change far more often. The two can disagree, because openraft
-/// publishes a change in `server` before it does so in `metrics`.
+/// Whether this broker's last change of role is complete. openraft publishes such a change first in `server` and later
+/// in `metrics`. Once it is complete, the caller need only watch `server`, which changes far less often.
 fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
     metrics.running_state.is_ok()
         && (metrics.state, metrics.current_leader) == (server.state, server.current_leader)
@@ -76,8 +76,8 @@ fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
         && (metrics.state != ServerState::Leader || has_applied_its_first(metrics))
 }
 
-/// Whether the first entry of the current term is applied. That entry is blank; when it is applied, all earlier entries
-/// are too.
+/// Whether the blank entry that a new leader writes at the start of its term is applied. If so, the entries of all
+/// earlier terms are applied too.
 fn has_applied_its_first(metrics: &Metrics) -> bool {
     metrics.last_applied.as_ref().map(|id| id.leader_id.term) == Some(metrics.current_term)
 }
@@ -151,8 +151,8 @@ mod tests {
             assert_eq!(role_of(metrics, ME), role);
             assert_eq!(is_settled(metrics, &server_of(metrics)), settled, "{role:?}");
         }
-        // openraft publishes its state twice: first as server metrics, then as full metrics. Here the server metrics
-        // (`ahead`) already show a later state than the full ones (`metrics`).
+        // openraft publishes each change first in a short summary (`ahead`), and then in its full `metrics`. In these
+        // cases, only the summary shows the change so far.
         for (metrics, ahead) in [(&candidate, &elected), (&leads, &follows), (&unsaved, &leads)] {
             assert!(!is_settled(metrics, &server_of(ahead)));
         }

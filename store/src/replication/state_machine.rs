@@ -36,11 +36,9 @@ use super::types::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
 };
 
-/// The number of applied bytes after which a checkpoint is due. After the process is killed, the next start
-/// has to apply at most this amount again, plus the entries that arrived while a checkpoint was written. That
-/// takes some hundredths of a second. More frequent checkpoints would cost too much: each needs two syncs of
-/// its own and a sync of the log. Syncing the log blocks its writer thread, and so delays even the appends
-/// that do not wait for a sync.
+/// A checkpoint is written each time this many bytes of the log have been applied. After a crash, about this much has
+/// to be applied again, which takes some hundredths of a second. A smaller value would cost too much: each checkpoint
+/// needs three syncs, and one of them holds up all appends to the log.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
 /// The id of a log entry, and the offset of the next record after that entry.
@@ -132,8 +130,8 @@ impl StateMachine {
             }
             None => this.machine.restore(Offset(0), &[])?,
         }
-        // openraft expects that a snapshot covers all purged entries, even after a restart. `newest` is the last entry
-        // of the snapshot that is reported to openraft.
+        // openraft expects a snapshot that covers all purged entries, even after a restart. So it is told that there is
+        // a snapshot up to the entry `newest`.
         let newest = match this.is_ahead_of_log() {
             Some(applied) => Some(applied),
             None => purged.map(|(term, index)| AppliedUpTo {

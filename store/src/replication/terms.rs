@@ -22,9 +22,8 @@ use super::types::Vote;
 /// election a second, it would take half a year to get that far ahead.
 const LEAP_MAX: u64 = 1 << 24;
 
-/// If a stored vote has an impossibly high Raft term, that term is lowered to the term of the log's last entry plus
-/// this margin. The margin allows for later elections that raised the term but wrote no entry. It is enough for twelve
-/// days with one election a second.
+/// An impossibly high Raft term in a stored vote is reset to this much above the term of the last log entry. The margin
+/// covers elections held since that entry: one a second for twelve days.
 const RESERVE: u64 = 1 << 20;
 
 /// The error for a message with a Raft term that is impossibly high.
@@ -108,8 +107,8 @@ mod tests {
         let set_back = Terms::default().read(vote(u64::MAX), 12);
         assert_eq!(set_back.leader_id.term, 12 + RESERVE);
         assert!(!set_back.committed);
-        // `terms` stands for another broker, which never saw the term `u64::MAX`. It must accept `set_back`, the vote
-        // with the lowered term.
+        // The vote with the lowered term (`set_back`) must pass the check of another broker (`terms`), which never saw
+        // the impossibly high term.
         assert_eq!(terms.check(&set_back), Ok(()));
     }
 }

@@ -31,9 +31,9 @@ impl Expiry {
         (self.after() / 2).min(GRACE_MAX)
     }
 
-    /// Returns how often a broker writes to the metadata that an idle consumer is still connected. The stored time can
-    /// be out of date by this interval plus the interval between two expiry checks. That sum is less than the extra
-    /// time that an overdue consumer is kept (`grace`), so no consumer expires too early.
+    /// Returns how often a broker writes to the metadata that an idle consumer is still connected. Between these
+    /// writes, the consumer seems to have been away for longer than it has. The error is at most this interval plus
+    /// `check_every`. That sum must be less than the grace period (`grace`), so that no consumer is deleted too early.
     pub fn heard_every(self) -> Duration {
         self.grace() / 2
     }
@@ -77,9 +77,9 @@ impl Overdue {
 mod tests {
     use super::*;
 
-    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each item of
-    /// `checks` is a pair. The first value is the hour of the check. The second is the time of the consumer's
-    /// last connection, or `None` if the consumer is not overdue at that hour.
+    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each check is a pair:
+    /// its hour, and the time of the consumer's last connection. The time is `None` if the consumer was connected
+    /// recently.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
         let (mut overdue, mut previous) = (Overdue::default(), 0);

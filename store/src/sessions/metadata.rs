@@ -127,8 +127,8 @@ pub struct BrokerInfo {
     pub http: String,
 }
 
-/// The status of a broker in the cluster. It depends on the broker's number and its incarnation (the random id of its
-/// data folder).
+/// The status of a broker in the cluster. A broker is identified by its id together with its incarnation (the random id
+/// of its data folder).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {

@@ -215,8 +215,8 @@ impl Sessions {
         self.expiry
     }
 
-    /// Returns the consumers that were silent for longer than the expiry time, each with the time of its last
-    /// registration or acknowledgement.
+    /// Returns the consumers that have been disconnected for longer than the expiry time, each with the time at which
+    /// it was last known to be connected.
     #[must_use]
     pub fn overdue(&self) -> Vec<(String, u64)> {
         let expiry_us = u64::try_from(self.expiry.after().as_micros()).unwrap_or(u64::MAX);
@@ -361,8 +361,8 @@ impl Sessions {
         &self.machine
     }
 
-    /// Writes checkpoints in the background when they are due. Without a checkpoint, the log is the only copy of the
-    /// metadata on this disk. The checkpoint preserves the metadata if the log is damaged.
+    /// Writes checkpoints in the background when they are due. A checkpoint is a second copy of the metadata on this
+    /// disk, in case the log is damaged.
     async fn keep_apart(&self) {
         loop {
             self.checkpoint_due.notified().await;

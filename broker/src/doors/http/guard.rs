@@ -37,8 +37,8 @@ use super::{Started, problem::Problem};
 /// numbers, names and a reason text.
 pub(super) const BODY_BYTES_MAX: usize = 4096;
 
-/// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375,
-/// ICANN's `.internal`, and two domains that routers use. The DNS root does not delegate these last two.
+/// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's
+/// `.internal`, and `.lan` and `.home`, which routers use and the public DNS does not have.
 const PRIVATE_DOMAINS: [&str; 6] =
     [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
 
@@ -74,10 +74,9 @@ impl Guard {
         if let Some(origin) = text(header::ORIGIN) {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
-            // A proxy may have changed the `Host` header. So a request whose `Origin` differs from its `Host` is still
-            // accepted in two cases. In the first, the origin's host name is listed in `--http-hosts` (`is_named`). In
-            // the second, that name cannot belong to a third party (`knows`), and the browser has confirmed in
-            // `Sec-Fetch-Site` that the request does not come from another site.
+            // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So an origin listed in
+            // `--http-hosts` is accepted too. So is a host name that no attacker can own (`knows`), if `Sec-Fetch-Site`
+            // confirms that the request is not from another site.
             let is_own = from.eq_ignore_ascii_case(host)
                 || self.is_named(name)
                 || site.is_some() && self.knows(name);

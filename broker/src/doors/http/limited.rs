@@ -99,9 +99,9 @@ pub(super) async fn wait_turn(
         Problem::passing("too many requests at the moment: try again, or ask another broker")
             .into_response()
     };
-    // While the request waits for its turn, the broker may evict its connection to make room for another client
-    // (`lease.place.lost()`). The socket would then return an error, but hyper does not touch the socket until it has
-    // processed the requests that it already holds. So hyper misses the eviction, and the request must be ended here.
+    // While the request waits, the broker may evict its connection to make room for another client
+    // (`lease.place.lost()`). The request must then be ended here. hyper would not notice the eviction, because it does
+    // not use the socket until it has handled the requests already received.
     let place = tokio::select! {
         place = places.wait(lease.from()) => place,
         () = sleep(TURN_WAIT) => return busy(),
@@ -121,8 +121,8 @@ pub(super) async fn wait_turn(
 pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
     // After an error, axum's own `accept` waits a little and tries again.
     let (socket, peer) = Listener::accept(listener).await;
-    // If all connection slots (`places`) are taken, the new connection evicts another. `wait` blocks only if too many
-    // evicted connections are still closing.
+    // If all connection slots (`places`) are taken, the new connection evicts another. It has to wait if none can be
+    // evicted, or if too many evicted connections are still closing.
     let place = places.wait(peer.ip()).await;
     place.serve(false);
     // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for

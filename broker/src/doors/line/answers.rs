@@ -99,9 +99,9 @@ impl Answers {
                     }
                 }
             }
-            // After a SUBSCRIBE, no records are pushed while further commands are queued, because these may be more
-            // SUBSCRIBEs of the same consumer. The records of all its patterns are then pushed together, so a
-            // persistent consumer receives its unacknowledged records in offset order.
+            // After a SUBSCRIBE, records are held back until the command queue is empty, because more SUBSCRIBEs may
+            // follow. Serving the patterns one by one would give a persistent consumer its unacknowledged records out
+            // of offset order.
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;

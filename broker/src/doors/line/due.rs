@@ -80,8 +80,8 @@ impl DueLines {
     }
 }
 
-/// Caches whether the connection subscribes to a topic. Topics are identified by the numbers that were assigned to them
-/// when their MESSAGE lines were encoded.
+/// Caches, for each topic, whether the connection subscribes to it. The cache is indexed by a numeric topic id, which
+/// is assigned when MESSAGE lines are encoded.
 #[derive(Default)]
 struct Decided {
     /// Two version numbers. The cached results in `wanted` are valid only while both are unchanged. The first changes
@@ -178,9 +178,8 @@ mod tests {
             let (mut expect, mut base) = (Vec::new(), 0);
             for (nth, records) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
-                    // All patterns are subscribed before the first batch. Each pattern is subscribed again before the
-                    // batch with the index `from`. This tests a pattern that was unsubscribed and then returns in the
-                    // middle of the log.
+                    // Each pattern is subscribed before batch 0 and again before batch `from`. It may have been
+                    // unsubscribed in between, so this tests resubscribing in the middle of the log.
                     if *from == nth || nth == 0 {
                         live.subscribe(pattern, vec![Offset(*start)]);
                     }
@@ -190,8 +189,8 @@ mod tests {
                 }
                 let batch = batch(nth as u64, 1, base, records);
                 base = batch.header.end_offset().0;
-                // `from` is the offset after the records that were already checked, or the start offset of a new
-                // subscription. So it may lie in the middle of the batch.
+                // `from` is the first offset that the subscriber may still need. It can lie in the middle of the batch,
+                // because a new subscription may start at any offset.
                 let partition = PartitionId(0);
                 let from = live.next(partition).min(batch.header.end_offset());
                 let mut show = |partition, offset, record: &aklight_common::record::Record<'_>| {

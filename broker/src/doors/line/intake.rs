@@ -26,14 +26,12 @@ const READ_BYTES: usize = 64 << 10;
 /// entry equals the cost of a few hundred records.
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// Each connection has a memory budget for the lines that wait for their replies. This is its minimum, in bytes. The
-/// budget is raised, if necessary, to hold two lines of the maximum length. Room for two socket reads is then added.
-/// When the budget is used up, the broker stops reading, and TCP makes the client wait.
+/// The minimum size, in bytes, of a connection's memory budget for requests that are not answered yet. When the budget
+/// is used up, the broker stops reading, and TCP makes the client wait.
 const OWN_BYTES_MIN: usize = 1 << 20;
 
-/// The maximum number of work items (a command, or the records of one socket read) that may wait for their replies.
-/// This limit bounds the memory of the items themselves. The memory of their lines is bounded by a separate byte
-/// budget.
+/// The maximum number of work items (a command, or the records of one socket read) that may wait for their replies. The
+/// total size of their command lines has a separate limit.
 pub(super) const WORK_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
@@ -66,9 +64,8 @@ pub(super) struct Intake {
     own_permits: u32,
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
-    // Whether the cluster accepts records that have headers, a null key or a null payload; `None` if that is not known.
-    // Finding this out may take seconds and then fail. Such an error is kept for all lines of the same socket read, so
-    // that they do not each wait again.
+    // The cached result of checking whether the cluster accepts records with headers, a null key or a null payload. A
+    // failed check can take seconds, so an error is cached too, but only until the next read from the socket.
     headers_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
@@ -153,8 +150,8 @@ impl Intake {
             self.long_line = Some(place);
         }
         if self.long_line.is_some() {
-            // This connection holds one of the few permits for long lines, and others may be waiting for it. So the
-            // read gets a timeout (`patience`), in case the client pauses in the middle of the line.
+            // Only a few connections may receive a long line at the same time. So the read gets a timeout (`patience`),
+            // or a client that stalls in the middle of its line would block the others.
             patience = self.door.limits.stalled_max;
         }
         let buffer = self.cutter.buffer();
@@ -262,8 +259,8 @@ impl Intake {
         if quits { Err(Ended) } else { Ok(()) }
     }
 
-    /// Queues an error as the reply to the current line. If records from the same read precede the line, the error is
-    /// queued with those records, so that the replies stay in order. Otherwise it becomes a work item of its own.
+    /// Queues an error as the reply to the current line. If earlier records are still being collected in `self.run`,
+    /// the error is added after them, so that the replies stay in order.
     async fn queue_refusal(&mut self, error: WireError) -> Result<(), Ended> {
         if self.run.is_empty() {
             return self.queue(Work::Refused(error), 0).await;

@@ -35,8 +35,8 @@ use crate::places::{Noting, Place, Places};
 /// closed at once with unread input, the kernel could discard the last reply.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The maximum number of refused connections that stay open for `LINGER` at the same time. Further refused connections
-/// receive the error message and are closed immediately.
+/// A refused connection stays open briefly, so that the client can read the error message. At most this many stay open
+/// at once. Any others are closed as soon as the message is sent.
 const REFUSALS_MAX: usize = 64;
 
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.

@@ -45,9 +45,9 @@ pub use outbox::Writing;
 /// clients send long lines, but without a limit many incomplete lines could exhaust the memory.
 const LONG_LINES_BYTES: usize = 128 << 20;
 
-/// A connection needs a permit to receive a long line, and may hold the permit for this long. After that, a waiting
-/// connection can take over the permit, and the connection that held it is closed. A permit can be taken over earlier
-/// if its holder's IP address has many permits and the waiting connection comes from another address.
+/// Only a limited number of connections may receive a long line at once. A connection that takes longer than this may
+/// be closed to make room for a waiting one. It may be closed sooner if its IP address uses more than a fair share of
+/// these connections.
 const LONG_LINE_MIN: Duration = Duration::from_secs(5);
 
 /// The state that all connections share.
@@ -57,9 +57,9 @@ pub struct LineDoor {
     /// The MESSAGE lines that are made once and sent to many subscribers.
     lines: Arc<SharedLines>,
     /// The permits for long lines. A connection needs a permit once it has received 64 KiB of an unfinished line, and
-    /// keeps the permit until the line is complete. The number of permits is limited, so that all these lines together
-    /// use about [`LONG_LINES_BYTES`] at most. There are always at least two permits, because `--max-line` can be at
-    /// most half of that memory limit.
+    /// keeps the permit until the line is complete. This limits the memory of all long lines to about
+    /// [`LONG_LINES_BYTES`]. There are always at least two permits. Two lines always fit, because `--max-line` can be
+    /// at most half of that memory limit.
     long_lines: Arc<Places>,
 }
 

@@ -46,8 +46,8 @@ pub struct Outbox {
     /// The output that is not shared with other connections. It begins at the index `start`.
     bytes: Vec<u8>,
     start: usize,
-    /// The lines that other clients receive too. Each range of lines is paired with the position in `bytes` at which it
-    /// is inserted into the output.
+    /// The pieces of output that are shared with other connections. Each is paired with the position in `bytes` where
+    /// it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
     stalled_max: Duration,

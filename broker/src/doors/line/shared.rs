@@ -43,13 +43,12 @@ const NUMBERS_MAX: usize = 16 << 10;
 /// wait while the lines are encoded.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The protocol lines for a batch's records are cached only if the batch is within `NEAR_RECORDS` records of the end of
-/// the log. Subscribers that are further behind are each at a different position, so one of them could not reuse the
-/// lines cached for another.
+/// A batch is cached as protocol lines only if it is within this many records of the end of the log. Caching older
+/// batches would not help, because subscribers that lag so far behind rarely read the same batch.
 const NEAR_RECORDS: u64 = 16 << 10;
 
-/// The usual difference, in bytes, between the size of a MESSAGE line and the size of its record in the batch. The
-/// line is longer because a batch contains the name of each topic only once.
+/// About how many more bytes a record takes as a MESSAGE line than in a batch. Every line repeats the topic's name,
+/// whereas a batch stores it only once.
 const LINE_BYTES: usize = 48;
 
 /// The records of a batch, encoded as MESSAGE lines.
@@ -83,8 +82,8 @@ impl BatchLines {
         self.lines.iter().map(|(_, topic)| *topic)
     }
 
-    /// Returns the id of the table that assigned the topic numbers of these lines. In another table, the same number
-    /// may mean another topic.
+    /// Each line refers to its topic by a numeric id, which is valid only within one table of topics. Returns the id of
+    /// that table.
     pub const fn numbering(&self) -> u64 {
         self.numbering
     }
@@ -139,10 +138,9 @@ impl SharedLines {
         Subscriber(self.clone())
     }
 
-    /// Returns the MESSAGE lines of a committed batch, with or without record headers. `end` is the high watermark of
-    /// the partition. Each line is tagged with an id for its topic. The lines and the ids are normally shared by all
-    /// subscribers. If the batch is large or far behind `end`, it is encoded for this subscriber alone, with ids from
-    /// `own`, the subscriber's private table of topic ids.
+    /// Returns the MESSAGE lines of a committed batch, with or without record headers. All subscribers normally share
+    /// these lines. A batch that is large or far behind the high watermark `end` is encoded for this subscriber alone.
+    /// Its lines are then tagged with topic ids from the subscriber's private table `own`.
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
@@ -319,8 +317,7 @@ pub(super) mod tests {
             let (mut names, mut own) = (HashMap::new(), Numbers::default());
             for (nth, (records, base)) in (0..).zip(&batches) {
                 let (partition, batch) = (PartitionId(2), batch(nth, 1, *base, records));
-                // For every second batch, the log's `end` is `NEAR_RECORDS` further on. Such a batch is too old for its
-                // lines to be cached for other subscribers.
+                // Every second batch is made to look far behind the end of the log, so that its lines are not cached.
                 let end = Offset(batch.header.end_offset().0 + nth % 2 * NEAR_RECORDS);
                 let lines = shared.of((partition, false), &batch, end, &mut own).expect("decodes");
                 prop_assert_eq!(lines.topics().len(), records.len());

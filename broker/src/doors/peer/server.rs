@@ -113,9 +113,8 @@ pub(super) async fn serve_with(
         loop {
             let Some((socket, from)) = accept(&listener).await? else { continue };
             let place = Arc::new(places.wait(from.ip()).await);
-            // `serve(false)` marks this connection as waiting for its client. So if the connection limit is reached, it
-            // may be closed at any time to make room for a new one. The broker that opened it then connects again when
-            // it has something to send.
+            // `serve(false)` allows this connection to be closed to make room for a new one. The other broker then
+            // reconnects when it has something to send.
             place.serve(false);
             let door = door.clone();
             let cut = cut.clone();

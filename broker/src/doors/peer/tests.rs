@@ -533,8 +533,8 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
     let _ = timeout(FOR_EVER, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
-    // `silent` never sent anything, and was closed at the time limit. `quiet` connected earlier, so it too would be
-    // closed by now if the time limit applied to it.
+    // The connection `silent` never sent anything, so it timed out. The connection `quiet` has been idle for longer,
+    // but it has opened a stream, so it must still work.
     sender.send(say("still there?")).await.expect("taken");
     assert!(quiet.next().await.expect("an answer").is_ok());
 }

@@ -25,8 +25,8 @@ const EVENT_LINES: u16 = 6;
 /// character covers one second on a wide screen, and two seconds on a narrow screen.
 const GLYPHS: [usize; 2] = [60, 30];
 
-/// The minimum screen width for the wide form of the chart that shows the minute before an event. The
-/// wide form has one character for each second.
+/// A chart shows the minute before an event. On a screen at least this wide, the chart has one character for each
+/// second.
 const WIDTH_LONG: u16 = 130;
 
 /// The total width of the two labels beside the chart that shows the minute before an event. The left label is the

@@ -29,9 +29,9 @@ pub(super) struct Acks {
     queued: Batch,
     on_the_way: Batch,
     durable: BTreeMap<PartitionId, Offset>,
-    /// For each partition, the highest offset of any record that arrived early, before the broker had
-    /// answered every SUBSCRIBE. Such a record may have overtaken older ones. The offset is kept when the
-    /// connection is lost, because the caller may acknowledge the record after the reconnection.
+    /// For each partition, the highest offset that was received before the broker had answered every SUBSCRIBE. Offsets
+    /// up to this one are not acknowledged, because older records may still be to come. This also applies after a
+    /// reconnection, because the caller may acknowledge a record late.
     ran_ahead: BTreeMap<PartitionId, Offset>,
 }
 
@@ -48,9 +48,8 @@ impl Acks {
         true
     }
 
-    /// Notes a record that arrived before the broker had answered every SUBSCRIBE. Older records that match a later
-    /// SUBSCRIBE may still be to come. An acknowledgement of this record would cover them too, so they could be
-    /// skipped.
+    /// Notes a record that arrived before the broker had answered every SUBSCRIBE. Such a record must not be
+    /// acknowledged: that would also acknowledge older records, which an unanswered SUBSCRIBE may still deliver.
     pub(super) fn ran_ahead(&mut self, offset: Offset, partition: PartitionId) {
         let highest = self.ran_ahead.entry(partition).or_insert(offset);
         *highest = (*highest).max(offset);
@@ -88,8 +87,7 @@ impl Acks {
     }
 
     /// Drops the sent batch of acknowledgements, because the broker refused one of them permanently. The broker's error
-    /// does not say which one. So each of them counts as durable only after a later acknowledgement for its partition
-    /// has succeeded.
+    /// does not say which one, so none of them is marked as durable.
     pub(super) fn refused(&mut self) {
         self.on_the_way.clear();
     }

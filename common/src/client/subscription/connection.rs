@@ -205,8 +205,8 @@ impl Connection {
         };
         match timeout(self.patience, io).await {
             Ok(done) => done.map_err(|error| error.to_string()),
-            // `reads` is false while the caller is slow to take records. Nothing was read from the socket, so the
-            // timeout is not the broker's fault.
+            // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the
+            // broker's fault.
             Err(_) if !reads => Ok(()),
             Err(_) if self.questions.is_empty() => {
                 self.ask(&Command::Cluster, Some(Request::Life));

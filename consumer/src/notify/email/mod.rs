@@ -153,8 +153,8 @@ impl EmailArgs {
 }
 
 impl EmailArgs {
-    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the user gave that name as the path of the
-    /// server's URL, because the mail library (lettre) then reads it from there.
+    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the name is given in the URL
+    /// (`smtp://server/name`), where the mail library finds it by itself.
     fn hello(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
         if let Some(name) = given(&self.smtp_hello) {
             let name = name.trim().to_owned();

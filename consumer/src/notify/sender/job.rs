@@ -154,8 +154,7 @@ impl Job {
     }
 
     /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
-    /// accepts requests. If the message reaches its maximum age before then, it must be given up, so the result is
-    /// earlier than `allowed_ms`.
+    /// accepts requests. If an unsent message expires sooner, returns its expiry time, so that it is given up on time.
     #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);

@@ -120,8 +120,8 @@ pub struct Sender {
     paused_until_ms: u64,
     /// Why the delivery service accepts nothing at present.
     trouble: Option<String>,
-    /// The recipients to whom WhatsApp allows only template messages. Each is stored in the masked form that logs show.
-    /// The set is never larger than the list of recipients.
+    /// The WhatsApp recipients who can be sent only pre-approved templates, not free text. Their phone numbers are
+    /// masked, as in the logs. The set holds each recipient at most once, so it stays small.
     outside_window: HashSet<String>,
 }
 

@@ -37,10 +37,9 @@ pub struct Patience {
 }
 
 impl Default for Patience {
-    /// Returns values that are suitable for messages to people. An alert should arrive within seconds if
-    /// possible, or within a few minutes by another channel. If an outage lasts at most half an hour, the
-    /// alert should arrive within a minute of the end of the outage. However, Twilio may keep an accepted
-    /// message for up to four hours, regardless of these values.
+    /// Returns timeouts and retry delays that suit alerts to people. An alert should arrive within seconds, or within a
+    /// few minutes by a fallback channel. After an outage of up to half an hour, it should arrive within a minute.
+    /// These values do not bind Twilio, which may hold an accepted message for up to four hours.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),

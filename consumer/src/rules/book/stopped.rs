@@ -27,8 +27,8 @@ const PART_GONE_AFTER_MS: u64 = 30_000;
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
-    /// Ends a topic's threshold alerts if the topic receives no more samples and an alert about missing samples is
-    /// firing for the topic's machine or container.
+    /// When an alert about missing samples is firing for a machine or container, ends the threshold alerts of its
+    /// topics that no longer receive samples.
     pub(super) fn end_silent(
         &mut self,
         now_ms: u64,
@@ -50,9 +50,9 @@ impl Book {
         self.end_thresholds("", is_silent, has_stopped, now_ms, verdicts);
     }
 
-    /// Handles a sample of `topic`, and ends the threshold alerts of related topics that no longer get samples. The
-    /// related topics are a container's other metrics if `topic` is its `state`, and a machine's file systems if
-    /// `topic` is its `disk`.
+    /// Called for a sample of `topic`. Ends the threshold alerts of related topics that have fallen silent. For a
+    /// container's `state` topic, these are the container's other metrics. For a machine's `disk` topic, they are the
+    /// machine's file systems.
     pub fn end_stopped(&mut self, topic: &Topic, now_ms: u64) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         if let Some(begin) = parts(topic) {
@@ -65,8 +65,8 @@ impl Book {
         verdicts
     }
 
-    /// Ends the threshold alerts of topics whose samples have stopped, as decided by `has_stopped`. A topic is checked
-    /// only if its name starts with `begin` and if `is_meant` returns true for the topic.
+    /// Ends the threshold alerts of topics that no longer receive samples (`has_stopped`). Checks only the topics that
+    /// have the prefix `begin` and pass the filter `is_meant`.
     fn end_thresholds(
         &mut self,
         begin: &str,

@@ -119,8 +119,8 @@ impl TopicState {
         }
     }
 
-    /// Stores the time of a newer sample, which arrived `elapsed_ms` after the previous one. Returns the time between
-    /// the two measurements.
+    /// Stores the timestamp of a new sample, and returns how long after the previous sample it was measured.
+    /// `elapsed_ms` is the time between the arrivals of the two samples.
     pub(super) fn advance(
         &mut self,
         measured: &Measured,
@@ -144,9 +144,8 @@ impl TopicState {
         gap_ms
     }
 
-    /// Returns the longest gap between two samples that does not interrupt a rule's condition. If both samples meet the
-    /// condition, it counts as true during a gap of up to this length. `run_ms` is how long the rule requires the
-    /// condition to hold.
+    /// Returns how far apart two samples may be for a rule's condition to count as true all the time between them.
+    /// `run_ms` is how long the rule requires the condition to hold.
     pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }

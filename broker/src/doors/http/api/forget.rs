@@ -57,9 +57,8 @@ pub(super) async fn answer(
             Err(error) => return Err(error.into()),
         }
     }
-    // The new record (`word`) says that the machine or consumer is gone, so readers must get it after that sender's
-    // earlier records, which match `own`. Records are ordered only within a partition, so `write_after` uses the
-    // partition of the newest of them.
+    // The new record says that the machine or consumer is gone, so it must come after that sender's last record.
+    // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let own = Pattern::new(&own).map_err(|error| Problem::nonsense(error.to_string()))?;
     store.write_after(&own, &topic, key.as_bytes(), word.to_string().as_bytes()).await?;
     Ok(Json(json!({ "done": format!("forgotten: {name}") })).into_response())

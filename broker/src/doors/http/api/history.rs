@@ -17,8 +17,8 @@ use crate::doors::http::problem::Problem;
 /// The length of the time range in milliseconds, if the request does not contain `from`.
 const SPAN_MS: u64 = 5 * 60_000;
 
-/// The default number of time steps in a reply. It is about the width of a chart in pixels. A day has 288 steps of
-/// five minutes, and one more is added because the first step may begin before the day.
+/// The default number of time steps in a reply. It is about the width of a chart in pixels. The value lets a chart of
+/// 24 hours use steps of five minutes: 288 steps, plus one because the chart may begin in the middle of a step.
 const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 

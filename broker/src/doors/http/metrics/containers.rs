@@ -24,8 +24,8 @@ use crate::config::MetricNames;
 const STALE_US: u64 = 60 * 1_000_000;
 const INTERVALS_MISSED: u64 = 3;
 
-/// The age, in microseconds, beyond which samples are not read at all. So if a source measures at longer
-/// intervals than this, its values are not shown.
+/// Samples older than this many microseconds are not read. So a metric is shown only if it was measured within this
+/// time.
 const UNREAD_US: u64 = 3600 * 1_000_000;
 
 /// The known data of one container.
