@@ -105,8 +105,11 @@ impl Answers {
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;
-                // A subscriber that is far behind must not keep other tasks waiting.
-                tokio::task::yield_now().await;
+                // A subscriber that is far behind must not keep other tasks waiting. A subscriber that has caught up
+                // does not yield, because its records would wait in the buffer meanwhile.
+                if behind {
+                    tokio::task::yield_now().await;
+                }
             }
             self.out.flush_when_large().await?;
         }
