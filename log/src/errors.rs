@@ -29,7 +29,7 @@ pub enum OpenError {
     },
     /// The file `vote` (Raft's vote) or `purged` (the last purged entry) cannot be used. Each stores two copies of its
     /// value. Either both copies are damaged, or the file is missing.
-    #[error("both copies in {} are damaged, so this log may not vote or append any more; \
+    #[error("{} is missing or damaged, so this log may not vote or append any more; \
              restore the file from a backup, or move the folder away and start the broker without it", path.display())]
     SlotsDamaged {
         /// The file.
