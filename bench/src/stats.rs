@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn a_ratio_is_of_one_round() {
-        // Each pair is a round and its result. The machine's speed halves with each round, but the ratio of `own` to
-        // `other` stays the same.
+        // Each pair is a round and its result. The results halve with each round, as on a machine that slows down. This
+        // must not affect the ratios, because only results of the same round are compared.
         let own = [(0, 400.0), (1, 200.0), (2, 100.0)];
         let other = [(0, 200.0), (1, 100.0), (3, 1.0)];
         assert_eq!(ratios(&own, &other), [2.0, 2.0]);

@@ -65,7 +65,8 @@ impl Running {
         Self { runtime, broker, address, http }
     }
 
-    /// Stores a sample with a correct timestamp.
+    /// Stores a sample. Its timestamp comes from the real clock, so it is correct even if the broker's clock is set
+    /// wrong.
     fn produce(&self, topic: &str, value: u64) {
         let payload = json!({"ts": now_ms(), "value": value, "fill": "x".repeat(1000)});
         let answer = Nc::connect(self.address).ask(&format!("PRODUCE|{topic}|k|{payload}"));
@@ -176,8 +177,8 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
     let broker = Running::start(folder.path(), 0);
     let now = now_ms();
     let mut nc = Nc::connect(broker.address);
-    // There is one sample a second. Every fifth one comes from a machine whose clock is a day
-    // behind or ahead.
+    // There is one sample a second. Every fifth one comes from a machine whose clock is a day behind or ahead. These
+    // wrong timestamps must not mislead the search by time below.
     for n in 0..4000_u64 {
         let off = [-DAY_MS, DAY_MS][usize::from(n % 10 == 0)];
         let ts = now - (4000 - n) * 1000;

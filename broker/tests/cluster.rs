@@ -27,8 +27,8 @@ fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
     let (status, text) = cluster.get(1, "/cluster");
     assert_eq!(status, 503, "{text}");
     assert!(text.contains("\"error\":\"this broker is starting"), "{text}");
-    // Clients of the line protocol are also told that the broker is starting. They do not have to
-    // wait without an answer.
+    // A client of the line protocol must also be told that the broker is starting, instead of waiting without an
+    // answer.
     let mut nc = cluster.nc(1);
     let told = nc.line().expect("a line");
     assert!(told.starts_with("ERR|unavailable|this broker is starting"), "{told}");
@@ -188,7 +188,8 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
         status == 409 && text.contains("does not answer")
     });
     cluster.start_one(2);
-    // The leadership was transferred to broker 2 on request, so broker 2 gets it back some time after its restart.
+    // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
+    // restart.
     wait_for("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
     assert!(cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
 }

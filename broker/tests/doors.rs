@@ -1,5 +1,5 @@
-//! Tests that the HTTP server and the server for other brokers can serve a connection that is not a
-//! socket. The simulation does the same with the server for the line protocol.
+//! Tests that the HTTP server and the server for other brokers can serve a connection that is not a socket. The server
+//! for the line protocol is not tested here, because the simulation already runs it without sockets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,8 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
     client.read_exact(&mut status).await.expect("an answer");
     assert_eq!(&status, b"HTTP/1.1 200");
     stopping.cancel();
-    // The broker closes every connection after a minute anyway, so this timeout must be shorter.
+    // The broker closes every connection after a minute anyway. The timeout is shorter, so that the test passes only if
+    // the shutdown closed the connection.
     let ended = timeout(Duration::from_secs(30), served).await.expect("the connection is closed");
     ended.expect("no panic").expect("no error");
 }
@@ -46,7 +47,8 @@ async fn another_broker_is_answered_over_a_pipe() {
     tokio::spawn(connection);
     let call = hyper::Request::post("http://broker/aklight.peer.v1.Peer/Call").body(());
     let (reply, mut body) = client.send_request(call.expect("a request"), false).expect("sent");
-    // A gRPC message of length 0 is an envelope with default values. It is addressed to broker 0.
+    // The test sends the simplest valid request: a gRPC message of length 0, whose fields all have default values. It
+    // is therefore addressed to broker 0, and the receiver must reply that it is broker 1.
     body.send_data(Bytes::from_static(&[0; 5]), true).expect("sent");
     let reply = reply.await.expect("a reply").into_body().data().await;
     let reply = reply.expect("a message").expect("readable");

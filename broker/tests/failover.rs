@@ -77,7 +77,8 @@ fn a_consumer_goes_on_at_another_broker_exactly_where_it_was() {
         assert!(producer.ask(&format!("PRODUCE|t|key{n}|{n}")).starts_with("ACK|"));
     }
     let received: Vec<_> = (0..20).map(|_| message(&mut nc)).collect();
-    // The consumer acknowledges the first half, and waits until the acknowledgements are stored.
+    // The consumer acknowledges the first half, and uses PING to wait until the acknowledgements are stored. After the
+    // failover, it must get only the second half again.
     let mut next = [0, 0];
     for (partition, offset, _) in &received[..10] {
         nc.send(&format!("ACK|t|{offset}|{partition}"));
@@ -114,8 +115,8 @@ fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
     let mut nc = cluster.nc(at);
     assert_eq!(nc.ask("REGISTER_CONSUMER|reader|1"), "OK|0:0");
     fault("isolate");
-    // A consumer may read a record at one broker and acknowledge it at another one. Here, the
-    // isolated broker gets the acknowledgement before it has the record.
+    // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
+    // acknowledgement before it has the record. It must answer `unavailable`, so that the consumer tries again.
     let mut producer = cluster.nc(leader);
     wait_for("the others take records", || producer.ask("PRODUCE|t|k|v") == "ACK|t|0|0");
     nc.refused("ACK|t|0|0", "unavailable");

@@ -119,8 +119,8 @@ fn five_thousand_connections_leave_the_broker_serving() {
     let sockets: Vec<_> = (0..5000)
         .map(|_| std::net::TcpStream::connect(broker.address).expect("accepted or refused"))
         .collect();
-    // The limit is 4,096 connections by default. A client gets an error if it is refused at this
-    // limit, or if its connection is closed to make room for a later client.
+    // The 5,000 connections deliberately exceed the default limit of 4,096. Each surplus client must get an error,
+    // whether it is refused at once or disconnected to make room for a later client.
     sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
     support::wait_for("clients beyond the limit get an error", || {
         let told = sockets.iter().filter(|socket| {
@@ -143,8 +143,8 @@ fn a_client_that_never_reads_is_cut_off_and_holds_nobody_up() {
     let (mut quick, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(quick.ask("SUBSCRIBE|#"), "OK");
     let payload = "x".repeat(100_000);
-    // These 30 MB of records overflow the kernel's buffers for the connection of `stalled`, the client that never
-    // reads.
+    // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
+    // full. The test sends 30 MB of records to fill them.
     for n in 0..300 {
         assert!(producer.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
         assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
@@ -152,8 +152,8 @@ fn a_client_that_never_reads_is_cut_off_and_holds_nobody_up() {
     broker.wait_for_log("was cut off");
     let rss = resident_bytes(broker.pid());
     assert!(rss < 200 << 20, "a slow reader costs no memory: {rss}");
-    // The client can still read whole lines. The last one is a record, or the reason for the
-    // disconnection.
+    // The disconnected client now reads what was sent to it. The last complete line must be a record or the reason for
+    // the disconnection.
     let mut last = String::new();
     while let Ok(Some(line)) =
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| stalled.line()))
@@ -223,7 +223,8 @@ fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
     let path = segment(folder.path());
     let mut bytes = fs::read(&path).expect("there");
     let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
-    // These bytes are an incomplete batch, like one that an interrupted write leaves behind.
+    // Simulate an interrupted write by adding an incomplete batch to the log. The broker must discard it when it
+    // starts, and keep the ten records before it.
     let torn: Vec<u8> = bytes[..40].to_vec();
     bytes[written..written + 40].copy_from_slice(&torn);
     fs::write(&path, &bytes).expect("written");
@@ -345,7 +346,8 @@ fn damage_of_what_a_checkpoint_holds_changes_nothing() {
     let segment = "00000000000000000000.log";
     damage(&folder.path().join("metadata.log").join(segment), b"create");
     damage(&folder.path().join("metadata.log").join(segment), b"consumer");
-    // This damages the log's first entry, which lists the members of the Raft group and contains the text `configs`.
+    // The text `configs` selects the log's first entry, which lists the members of the Raft group. The broker must work
+    // despite the damage, because a checkpoint also holds that list.
     damage(&folder.path().join("partition_0.log").join(segment), b"configs");
     let broker = BrokerProcess::start(folder.path());
     let mut nc = broker.connect();

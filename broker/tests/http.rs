@@ -117,7 +117,8 @@ fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
     let (_folder, broker) = broker();
     let mut nc = broker.connect();
     let from = now_ms() - 100_000;
-    // The sample of second 2 came in late, after that of second 30.
+    // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
+    // timestamp, not by its arrival.
     for (second, value) in [(1, 10.0), (30, 4.0), (2, 30.0), (31, 8.0)] {
         let ts = from + second * 1000;
         let sample = json!({"ts": ts, "value": value, "unit": "percent", "bytes": value * 100.0});
@@ -150,7 +151,8 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
         let record = json!({"ts": minute(back), "value": back, "min": 0, "max": 99, "count": 60, "unit": "percent"});
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &record);
     }
-    // The first sample is already part of a one-minute summary (rollup). The second one is newer.
+    // The first sample is already part of a one-minute summary (rollup), so the history must not count it again. The
+    // second one is newer than all rollups, so it must appear as the last point.
     for ts in [minute(2) + 5000, to - 1000] {
         produce(&mut nc, "metrics/docker/h/cpu", &json!({"ts": ts, "value": 7, "unit": "percent"}));
     }
@@ -185,22 +187,23 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     for (back, value) in [(1000, 200), (25, 5), (15, 3)] {
         produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
     }
-    // The first of these one-minute rollups is already part of the last five-minute rollup. The
-    // second one fills a gap in the five-minute rollups. Such gaps occur when a producer restarts.
+    // The first of these one-minute rollups is already part of the last five-minute rollup, so the history must not
+    // count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps occur
+    // when a producer restarts.
     for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
     }
-    // The first of these two samples falls into a minute that the newest one-minute rollup already covers.
+    // The first of these two samples must be ignored, because the newest one-minute rollup already covers its minute.
     for (back_ms, value) in [(MINUTE + 1, 50), (1000, 7)] {
         produce(&mut nc, "metrics/docker/h/cpu", &sample(back_ms, value));
     }
-    // The oldest data of this topic has only a one-minute rollup, because its producer made no
-    // five-minute rollups at that time.
+    // The oldest data of this topic has only a one-minute rollup, as if its producer had made no five-minute rollups at
+    // that time. The history must include this data too.
     produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
     produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
     produce(&mut nc, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
-    // The container `young` is too new to have a five-minute rollup. The container `g` has no
-    // rollups at all.
+    // The history must fall back to finer data where five-minute rollups are missing. To test this, `young` gets only a
+    // one-minute rollup and a sample, and `g` gets only a sample.
     produce(&mut nc, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
     produce(&mut nc, "metrics/docker/young/cpu", &sample(1000, 5));
     produce(&mut nc, "metrics/docker/g/cpu", &sample(2_000_000, 6));
@@ -242,7 +245,8 @@ fn both_directions_are_told_from_minutes_and_up_to_now() {
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
-    // The older rollup (`before`) has only a total. The newer one also has the received and the sent bytes.
+    // The older rollup (`before`) deliberately has only a total, without the received and the sent bytes. The history
+    // of these two fields must skip it, and begin with the newer rollup (`since`).
     let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
     let since = json!({"ts": minute(3), "value": 7, "min": 1, "max": 9, "count": 60,
         "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
@@ -329,8 +333,8 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut nc = broker.connect();
     assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
-    // The test sends 100,000 records of 300 bytes. This is more than the socket buffers hold, and more than an event
-    // stream may fall behind before the broker closes it.
+    // Send 100,000 records of 300 bytes while the client reads nothing. This overflows the socket buffers, and puts the
+    // event stream so far behind that the broker must close it.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
     for _ in 0..100 {
         nc.send_bytes(record.repeat(1000).as_bytes());
@@ -626,14 +630,15 @@ fn a_history_of_many_lines_has_fewer_steps() {
 fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
     let (_folder, broker) = broker();
     let mut nc = broker.connect();
-    // Some of the timestamps are the lowest and the highest possible numbers.
+    // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
+    // broker must still answer.
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
         for topic in ["t", "rollup/1m/t", "rollup/5m/t"] {
             produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
-    // The following records exceed the amount of data that one request may read. So the request
-    // reads only the first records of each time step.
+    // The test stores more data than one request may read, so that a request reads only the first records of each time
+    // step. The limit on the number of steps must hold in this case too.
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));
@@ -666,7 +671,8 @@ fn a_history_of_too_much_loses_neither_its_newest_values_nor_a_word_about_it() {
     produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
-    // The period is divided into 900 steps of 960 ms. The last step begins at the time of the newest record.
+    // With this much data, the broker reads only the first records of each step. So the period (900 steps of 960 ms) is
+    // chosen to make the newest record the first one of the last step.
     let (from, to) = (newest - 899 * 960, newest + 960);
     let path = format!("/api/history?match=t&points=900&from={from}&to={to}");
     let history = json(broker.http, &path);
@@ -737,7 +743,7 @@ fn records_that_were_too_much_to_read_come_with_the_next_question() {
     assert_eq!(number(&older["records"][0]), oldest - 1);
 }
 
-/// Sends a POST request whose body is not JSON.
+/// Sends a POST request with the content type `kind`, for a body that is not JSON.
 fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, String) {
     let head = format!("POST {path} HTTP/1.1\r\nContent-Type: {kind}\r\n");
     try_http(address, &head, body).expect("HTTP is served")
@@ -748,7 +754,8 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     let (_folder, broker) = broker();
     let (status, said) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
     assert_eq!((status, said.contains("metrics/shop/orders is 42")), (200, true), "{said}");
-    // The value 43 is sent with the content type that curl uses. The value 7 is sent over the line protocol.
+    // A plain number must also be accepted with the content type that curl uses (the value 43), and over the line
+    // protocol (the value 7).
     let form = "application/x-www-form-urlencoded";
     assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
     broker.connect().ask("PRODUCE|metrics/shop/carts|k|7");

@@ -62,7 +62,7 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     cluster.spawn(2);
     let (status, said) = cluster.process(2).wait_for_end();
     assert!(!status.success() && said.contains("was removed"), "{said}");
-    // If no other broker runs, broker 2 still knows that it was removed.
+    // Broker 2 must have stored its removal. To check this, stop all other brokers, so that none can tell it again.
     [1, 3, 4].into_iter().for_each(|id| cluster.kill(id));
     cluster.spawn(2);
     let (status, said) = cluster.process(2).wait_for_end();
@@ -188,8 +188,8 @@ fn one_alone_notes_who_it_is_and_that_its_partitions_are_here() {
         let kept = std::fs::read_to_string(&identity).expect("its identity");
         serde_json::from_str(&kept).expect("JSON")
     };
-    // The broker stores the fields `incarnation` and `cluster` in `broker.json` before it serves
-    // clients. It stores the other fields later.
+    // The broker stores the fields `incarnation` and `cluster` in `broker.json` before it serves clients, so the test
+    // checks them at once. It stores the other fields later, so the test waits for `is_complete`.
     let at_first = kept();
     for name in ["incarnation", "cluster"] {
         assert_eq!(at_first[name].as_str().map(str::len), Some(32), "{name} of {at_first}");
@@ -233,7 +233,8 @@ fn one_alone_that_was_stopped_before_its_partitions_began_begins_them() {
 fn the_last_are_not_removed() {
     let mut cluster = Cluster::start(3, SMALL);
     cluster.kill(3);
-    // The request is repeated until it succeeds. Each repetition waits for the same removal to complete.
+    // The request may fail at first, so it is repeated until it succeeds. Repeating is safe, because each request waits
+    // for the same removal to complete.
     wait_for("it is removed", || cluster.post(1, "/cluster/remove", &json!({ "id": 3 })).0 == 200);
     cluster.done(1, "/cluster/remove", &json!({ "id": 3 }));
     wait_for_voters(&cluster, 1, &[1, 2]);

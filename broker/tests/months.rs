@@ -31,16 +31,19 @@ fn hours_are_kept_when_their_samples_are_deleted() {
         let rollup = json!({"ts": hour(back), "value": value, "min": 1, "max": 90, "count": 300, "unit": "percent"});
         produce(&mut nc, "rollup/5m/metrics/docker/h/web/cpu", &rollup);
         produce(&mut nc, "metrics/docker/h/web/cpu", &json!({"ts": hour(back), "value": value}));
-        // Metrics that users publish themselves have no one-minute or five-minute rollups.
+        // This topic stands for the metrics that users publish themselves, which have no one-minute or five-minute
+        // rollups. Its 30-day rollup must be built from the samples alone.
         produce(&mut nc, "metrics/shop/orders", &json!({"ts": hour(back), "value": value}));
     }
-    // With the prefix `rollup/30d/`, this topic would exceed the maximum length of a topic.
+    // This topic is deliberately too long to take the prefix `rollup/30d/`. It cannot get a 30-day rollup, and that
+    // must not keep the other topics from getting theirs.
     let longest = format!("metrics/{}", "x".repeat(247));
     produce(&mut nc, &longest, &json!({"ts": hour(2), "value": 1}));
     fill(&mut nc);
     broker.terminate();
 
-    // When the broker starts, it checks which topics need their 30-day history written.
+    // The broker checks for due 30-day rollups when it starts, and then only once a minute. The test restarts it to
+    // avoid that wait.
     let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
     let last = || json(broker.http, "/api/last?match=rollup/30d/%23");
     wait_for("two months", || last()["records"].as_array().expect("a list").len() == 2);

@@ -44,7 +44,8 @@ fn offsets(nc: &mut Nc, topic: &str, mut next: u64, max: u64) -> Vec<u64> {
 #[test]
 fn a_seldom_topic_is_found_whole_from_wherever_it_is_asked_for() {
     let folder = tempfile::tempdir().expect("a folder");
-    // The records fill more than two segments. The newest ones are still in memory.
+    // The segment size is chosen so that the records fill more than two segments. The reads then cover closed segments
+    // as well as the newest records, which are still in memory.
     let broker = BrokerProcess::start_with(
         folder.path(),
         &["--partitions", "1", "--segment-bytes", "3145728"],

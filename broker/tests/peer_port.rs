@@ -18,13 +18,13 @@ use support::cluster::Cluster;
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
-/// The number of Raft groups: the metadata and two partitions.
+/// The number of Raft groups: one for the metadata, and one for each of the two partitions.
 const GROUPS: u32 = 3;
 
 /// The id of a broker that does not exist.
 const STRANGER: u64 = 99;
 
-/// The time limit for an answer. It is reached only if the broker does not run.
+/// The time limit for an answer. It is long on purpose, so that only a broker that is not running exceeds it.
 const TTL: Duration = Duration::from_secs(20);
 
 /// Sends messages to brokers, as another broker would.
@@ -79,8 +79,8 @@ fn vote(term: u64, broker: u64, is_committed: bool) -> Vec<u8> {
     [&term.to_le_bytes()[..], &broker.to_le_bytes(), &[u8::from(is_committed)]].concat()
 }
 
-/// Encodes a request for a vote. The request claims that the sender's log is newer than any other,
-/// and that the leader ordered the election.
+/// Encodes a request for a vote. The request is made as hard to refuse as possible: it claims that the sender's log is
+/// newer than any other, and that the leader ordered the election.
 fn vote_request(term: u64, from: u64) -> Vec<u8> {
     let newest = [&[1][..], &(1_u64 << 40).to_le_bytes(), &(1_u64 << 40).to_le_bytes()].concat();
     [vote(term, from, false), newest, vec![1]].concat()
@@ -204,7 +204,8 @@ fn garbage_on_the_port_for_brokers_harms_nobody() {
         for kind in (1..=15).filter_map(Kind::from_number) {
             for body in [&b""[..], &[0; 64], &[0xff; 64], &[0xff; 1 << 20], b"{\"from\":-1}"] {
                 let message = || voice.envelope(from, at.id.0, 1, kind, body);
-                // Some of these messages are answered, because their kind needs no body.
+                // The results are ignored, because not every message is refused: some kinds need no body, so garbage in
+                // the body does not matter.
                 let _ = voice.say(&at, message());
                 let _ = voice.stream(&at, kind, message());
             }

@@ -118,7 +118,8 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     consumer.ask("QUIT");
     assert!(nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
     assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), first, "it is known");
-    // The earlier connection of this consumer may end a moment later. Until then, the broker refuses FORGET_CONSUMER.
+    // The broker may take a moment to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
+    // then. So the command is retried.
     wait_for("it is forgotten", || nc.ask("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
     let refused = nc.ask("FORGET_CONSUMER|c");
@@ -522,8 +523,8 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
     let mut nc = broker.connect();
     nc.send("SUBSCRIBE|t");
     nc.expect("OK");
-    // The client sends far more records than the broker can take in one read from the connection.
-    // So the broker always has more input to read.
+    // The client sends far more records than the broker can take in one read from the connection. This keeps the broker
+    // busy with input, and it must still push records to the client meanwhile.
     let writer = nc.socket.try_clone().expect("cloned");
     let sender = std::thread::spawn(move || {
         let mut lines = String::new();
@@ -580,8 +581,8 @@ fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
     (0..2000).for_each(|_| assert!(first.line().expect("pushed").starts_with("MESSAGE|a|")));
     drop(first);
     let mut next = broker.connect();
-    // The commands are sent together, without waiting for replies. So the broker reads the ACK before it has sent any
-    // record on this connection.
+    // The commands are sent together, so that the broker reads the ACK before it has sent any record on this
+    // connection. It must still accept the ACK, because it sent the record on the earlier connection.
     next.send(&format!("REGISTER_CONSUMER|c|1\nSUBSCRIBE|a\nACK|a|1989|{p}\nPING|x"));
     assert!(next.line().expect("its position").contains(&format!("{p}:0")));
     next.expect("OK");

@@ -53,7 +53,8 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
                 assert!(last.contains(&format!("\"payload\":{round}")), "{round}: {last}");
             }
             _ => {
-                // A new subscription begins after the record that was just stored.
+                // A new subscription must begin after the record that was just stored, whichever broker serves it. So
+                // its first message must be the next record.
                 let mut live = Nc::connect(cluster.client(*id));
                 assert_eq!(live.ask("SUBSCRIBE|seen/#"), "OK");
                 let next = producer.ask("PRODUCE|seen/other|key|next");

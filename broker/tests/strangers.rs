@@ -56,7 +56,8 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
     for n in 0..16 {
         assert!(nc.ask(&format!("PRODUCE|large/{n}|k|{payload}")).starts_with("ACK|"));
     }
-    // Each of these clients requests 14 MB, and reads nothing.
+    // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its answer.
+    // The broker must still serve other clients.
     let question = "GET /api/last?match=large/%23 HTTP/1.1\r\nHost: x\r\n\r\n";
     let not_reading: Vec<_> = (0..4).map(|_| begin(broker.http, question)).collect();
     let order = "Host: x\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{";
@@ -141,13 +142,14 @@ fn one_address_does_not_keep_the_others_out() {
 
 #[test]
 fn unfinished_long_lines_make_room_for_others() {
-    // With these limits, the broker receives only two long lines at a time.
+    // These limits are chosen so that the broker can receive only two long lines at a time. Three clients then each
+    // begin a long line, so the broker must disconnect one of them.
     let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
     let (_folder, broker) = started_with(&flags);
     let half = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
     let mut halves: Vec<_> = (0..3).map(|_| begin(broker.address, &half)).collect();
     // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
-    // them is idle.
+    // them is idle. The broker must still disconnect one, to make room for other long lines.
     wait_for("one of them is cut off", || {
         halves.iter_mut().any(|half| half.write_all(b"x").is_err())
     });
@@ -183,7 +185,8 @@ fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
         assert!(producer.ask("PRODUCE|t|k|v").starts_with("ACK|t|"));
         assert_eq!(producer.listing("LAST|t").len(), 2);
     }
-    // The producer got all its answers before any subscriber got a record.
+    // The subscribers must not have received a record yet. This proves that the producer got its answers while the
+    // broker was still busy with their patterns.
     for nc in &mut subscribers {
         nc.socket.set_nonblocking(true).expect("set");
         assert!(nc.try_line().is_err(), "nothing was pushed yet");

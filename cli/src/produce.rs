@@ -120,8 +120,8 @@ impl Sender<'_> {
     }
 }
 
-/// Returns the lines of standard input. A separate thread reads them, because reading blocks. The thread ends with the
-/// process.
+/// Returns the lines of standard input. A separate thread reads them, because reading blocks. Nobody waits for the
+/// thread, so it does not keep the process from ending.
 fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> {
     let (sender, lines) = mpsc::channel(BATCH_LINES_MAX);
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {

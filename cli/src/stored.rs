@@ -264,7 +264,8 @@ mod tests {
         for text in ["00:00", "23:59", "12:30"] {
             let ms = moment(text).expect(text);
             assert!(shown(ms).ends_with(&format!("{text}:00")), "{text}: {}", shown(ms));
-            // A day has 25 hours when clocks are set back.
+            // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
+            // saving time ends.
             assert!(ms <= now_ms && now_ms - ms <= 25 * 3_600_000, "{text}: {ms}");
         }
     }

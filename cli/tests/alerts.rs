@@ -188,8 +188,8 @@ fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten()
     scene.until_registered(&mut consumer);
     scene.sample("web", now_ms(), 90.0);
     wait_until("it fires", || scene.list().len() == 1);
-    // The webhook is configured only for the command `aklight alerts test`. The consumer itself has no
-    // notification channel.
+    // The webhook is deliberately configured only for the command `aklight alerts test`, and not for the consumer. The
+    // command must fail and say that no consumer has this channel.
     let url = hook();
     let mut test = aklight(&["alerts", "test", &scene.brokers]);
     let output = test.env("AKLIGHT_WEBHOOK_URL", url).output().expect("run");
@@ -251,8 +251,8 @@ async fn until_recorded(scene: &Scene, containers: usize, state: &str) {
     }
 }
 
-/// So many alerts fire at once that their records overflow the consumer's queue (`ANNOUNCEMENTS_MAX`).
-/// The broker is killed while these records are being stored.
+/// The test fires so many alerts at once that their records overflow the consumer's queue (`ANNOUNCEMENTS_MAX`). It
+/// also kills the broker while these records are being stored. Each record must still be stored once, in order.
 #[tokio::test]
 async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
     const CONTAINERS: usize = 5_000;
@@ -283,8 +283,9 @@ match = "metrics/docker/+/cpu"
 absent = "1s"
 "#;
 
-/// The test kills a producer, runs `aklight forget` for its machine, and then starts the producer again. The rule
-/// `silent` must not fire while the producer runs, although the samples are further apart than the rule's time limit.
+/// The test kills a producer, runs `aklight forget` for its machine, and then starts the producer again. The producer's
+/// interval (1.5 s) is deliberately longer than the time limit of the rule `silent` (1 s). That rule must still not
+/// fire while the producer runs.
 #[test]
 fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     let scene = Scene::open();

@@ -92,7 +92,8 @@ fn a_cluster_that_forgets_is_found_out() {
         let stored = run(&["fetch", "chaos/#", "--max=200", "--output=json", &brokers]);
         stored.stdout.split(|byte| *byte == b'\n').count() > 200
     });
-    // The broker and its disk are replaced by new ones at the same address.
+    // Lose all stored records on purpose: replace the broker by one with an empty data folder at the same address.
+    // `aklight chaos` must detect the loss.
     drop(first);
     let _second = broker("another life");
     let status = chaos.wait();

@@ -80,7 +80,7 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
     let start: jiff::Timestamp = "2024-12-17T22:00:00Z".parse().expect("a time");
     for n in 0..12 {
         let ts = start.as_millisecond() + n * 60_000;
-        // The two keys belong to different partitions.
+        // The two keys are chosen to map to different partitions, so that `fetch` has to merge the records by time.
         let key = ["a", "b"][usize::try_from(n % 2).expect("0 or 1")];
         stdout_of(&["produce", "shop/orders", key, &format!("{{\"ts\":{ts},\"value\":{n}}}"), to]);
     }

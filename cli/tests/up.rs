@@ -146,7 +146,8 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
     let dir = tempfile::tempdir().expect("a folder");
     let port = free_ports(3);
     for more in [&["--brokers=3"][..], &[]] {
-        // Sets the permissions of all folders and files to those that an earlier version of AKLight used.
+        // An earlier version of AKLight let other users read its folders and files. The test sets those permissions, to
+        // check that `aklight up` makes everything private.
         for path in everything_in(dir.path()) {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
@@ -168,7 +169,8 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
     let text = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.status.code() == Some(1) && text.contains("--brokers 3"), "{text}");
 
-    // In the layout of the first version there is one broker, directly in `data/`.
+    // `aklight up` must also accept the folder layout of AKLight's first version: one broker, with its files directly
+    // in `data/`. The test creates such a folder.
     let old = tempfile::tempdir().expect("a folder");
     let data = format!("--data-dir={}", old.path().join("data").display());
     let listen = format!("--listen=127.0.0.1:{port}");

@@ -472,8 +472,8 @@ mod tests {
     #[test]
     fn what_is_not_wanted_is_passed_over_in_its_place() {
         let mut builder = BodyBuilder::new();
-        // There are more topic names than the batch's table of names holds. So some names are written as their index in
-        // the table, and others in full each time.
+        // The test deliberately uses more topic names than the batch's table of names holds. This covers both ways to
+        // write a name: as its index in the table, and in full.
         for n in 0..400_u64 {
             builder.push(&Record {
                 once: Some(Once { producer: "p", sequence: n }),
@@ -491,7 +491,7 @@ mod tests {
 
     #[test]
     fn a_part_is_read_without_those_before_it() {
-        // 3 topic names fit into the batch's table of names. 200 names overflow it.
+        // The test covers both cases: 3 topic names fit into the batch's table of names, and 200 names overflow it.
         for names in [3, 200] {
             let mut builder = BodyBuilder::new();
             for n in 0..1_000_u64 {

@@ -140,8 +140,8 @@ async fn a_producer_loses_and_doubles_nothing_over_many_connections() {
         let broker = FakeBroker::start([1, 30, 400, 2, 999].map(plan).to_vec());
         let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
         let mut receipts = Vec::new();
-        // The number of records exceeds the limit for unanswered records, so the last records must wait
-        // before they are sent.
+        // The test sends more records than may be unanswered at a time (`SEQUENCE_WINDOW`), to check that `enqueue`
+        // waits instead of exceeding this limit.
         for n in 1..=SEQUENCE_WINDOW + 1000 {
             let receipt = producer.enqueue("metrics/a", b"", n.to_string().as_bytes()).await;
             assert_eq!(receipt.sequence(), n);
@@ -232,8 +232,8 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         }
         broker.hang_up(false);
         got.extend(payloads(&mut subscription, 20).await);
-        // In every other round, the test acknowledges the first record that this round added to partition 0. The
-        // records of partition 1 are never acknowledged.
+        // Most records are deliberately left unacknowledged, because even these must not be delivered twice after a
+        // reconnection. Only every other round acknowledges one: the first record that it added to partition 0.
         if round % 2 == 1 {
             subscription.ack(&topic, Offset(10 * round), PartitionId(0));
         }
@@ -303,7 +303,8 @@ async fn a_live_subscription_fetches_what_it_missed() {
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(payloads(&mut live, 1).await, ["pushed"]);
     broker.hang_up(true);
-    // The loop stores more records than one FETCH returns, and uses both partitions.
+    // While the client is disconnected, the test stores more records than one FETCH returns, in both partitions. This
+    // forces the client to fetch several times to catch up.
     for n in 0..700 {
         broker.append("metrics/a", &format!("gap {n}"), 0);
         broker.append("other", "not for us", 1);
@@ -407,7 +408,8 @@ async fn a_broker_that_falls_silent_is_noticed_without_a_question() {
     config.request_timeout = Duration::from_millis(60);
     let mut live = Subscription::open(config, false, vec![Pattern::all()]);
     assert_eq!(connected(&mut live).await.0, broker.name());
-    // On an idle connection, the client asks whether the broker is alive, and gets an answer.
+    // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker answers, so the
+    // client must keep the connection and not subscribe again.
     eventually_async("a question on an idle line", || {
         broker.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 2
     })
@@ -472,7 +474,8 @@ async fn a_slow_caller_holds_the_broker_back_and_still_acknowledges() {
 }
 
 async fn eventually_async(what: &str, holds: impl FnMut() -> bool) {
-    // The other tasks of a current-thread runtime run only while this one yields.
+    // The wait must be asynchronous, because the other tasks of a current-thread runtime run only while this task
+    // yields.
     let mut holds = holds;
     let wait = async {
         while !holds() {

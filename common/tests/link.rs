@@ -393,7 +393,7 @@ fn spooled_records_go_first_and_keep_their_sequences() {
 
 #[test]
 fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
-    // No server listens on this port, so it refuses connections.
+    // The test needs every connection attempt to fail, so it reserves a port on which no server listens.
     let address = aklight_common::ports::reserve(0).expect("a port");
     let clock = ManualClock::at(0);
     let mut config = ClientConfig::new(vec![address.to_string()], "p");

@@ -35,7 +35,7 @@ proptest! {
     #[test]
     fn a_matcher_answers_what_its_pattern_answers(pattern in pattern(), topics in vec(topic(), 1..20)) {
         let matcher = Matcher::new(&pattern);
-        // Each pattern is also compared with a topic that it matches.
+        // The random topics may all fail to match. So the test adds a topic that is built to match the pattern.
         let own = pattern.as_str().replace('+', "a").replace('#', "b");
         for topic in topics.iter().chain([&own]) {
             let expect = pattern.matches(topic);

@@ -339,7 +339,8 @@ async fn a_redirect_is_not_followed_and_says_what_to_set() {
 
 #[tokio::test]
 async fn an_address_that_holds_a_token_is_shown_to_nobody() {
-    // No server listens on this address.
+    // No server listens on this address, so the delivery fails. The error text must not reveal the secret part of the
+    // URL (`geheim`).
     let gone = aklight_common::ports::reserve(0).expect("a port");
     let carrier = webhook(&format!("http://{gone}/geheim"), None);
     let notices = vec![notice(7, to_hook())];

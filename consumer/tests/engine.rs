@@ -445,7 +445,8 @@ fn rings_after_a_takeover(first: &mut Stage, rules: &str, later: u64) -> bool {
 fn who_takes_over_tells_what_was_withheld_and_only_that() {
     let folder = tempfile::tempdir().expect("a folder");
     let later = NOW_MS + 60_000;
-    // The quiet hours include the time of the first sample: NOW_MS is 02:52:07 UTC.
+    // The quiet hours are chosen to include `NOW_MS` (02:52:07 UTC), the time of the first sample, and to end before
+    // `later`.
     let quiet = format!("[quiet]\nfrom = \"02:00\"\nto = \"02:53\"\nzone = \"UTC\"\n{RULES}");
     let mut stage = Stage::by(folder.path(), &quiet, 0);
     stage.sample(CPU, 0, 0, 90.0);
@@ -499,7 +500,8 @@ fn who_takes_over_tells_what_was_never_said_to_be_sent() {
     first.engine.commit(NOW_MS + 5_000);
     let lost = first.rung();
     let (telephone, mail) = (&lost[0].notice, &lost[1].notice);
-    // The e-mail about the two alerts is sent, and then the first alert ends.
+    // Only the e-mail about the two alerts is marked as sent, so the next consumer must repeat the WhatsApp message but
+    // not the e-mail. Then the first alert ends.
     first.engine.on_event(Event::Delivered { id: mail.id, arrived: false }, NOW_MS);
     first.sample_at(CPU, 2, NOW_MS + 6_000, 10.0);
     first.engine.commit(NOW_MS + 6_000);
@@ -586,7 +588,8 @@ fn who_comes_back_tells_nothing_that_another_told() {
     first.engine.commit(NOW_MS);
     assert_eq!(first.rung().len(), 2);
     let mut left = left(&mut first);
-    // The records about the second alert do not reach the broker, so only the first consumer knows of that alert.
+    // Drop the records about the second alert, as if they had never reached the broker. Only the first consumer then
+    // knows of that alert.
     left.alerts.pop();
     left.deliveries.pop();
     drop(first);
@@ -734,8 +737,8 @@ fn a_containers_label_is_a_rule_for_it_alone_as_long_as_it_is_there() {
     assert_eq!(rung[0].notice.destination, anna());
     assert_eq!(rung[0].notice.alert.rule, "label-memory");
     assert_eq!(rung[0].notice.alert.limit, "> 50");
-    // The alert is firing, and the consumer is restarted. The container's labels have not arrived
-    // again yet.
+    // Restart the consumer while the alert fires, and do not send the container's labels again. The consumer must still
+    // apply the limits from the labels, so the next two samples must cause no new message.
     drop(stage);
     let mut stage = Stage::by(folder.path(), GENERAL, 0);
     stage.sample(WEB, 3, 0, 45.0);
@@ -789,7 +792,7 @@ fn an_alert_goes_on_under_a_containers_new_name_and_nobody_is_told() {
         for (n, (topic, payload)) in (0..).zip(told) {
             stage.payload(topic, 4 + 2 * n, payload.as_bytes());
             // A sample under the container's old name (`WEB`) may arrive late, after the `info` record that announces
-            // the new name (`first`).
+            // the new name (`first`). The test sends one such sample, which must not cause a second alert.
             let is_late = told[0] == &first && n == 0;
             stage.sample(if is_late { WEB } else { SHOP }, 5 + 2 * n, 0, 99.0);
         }
@@ -817,8 +820,8 @@ fn labels_of_severity_and_channels_count_for_the_general_rules_too() {
     let rules = GENERAL.replace("critical", "info");
     let mut stage = Stage::by(folder.path(), &rules, 0);
     let labels = r#","aklight.alert.severity":"critical","aklight.alert.notify":"email""#;
-    // The labels of `web` arrive before its first sample, and those of `db` after it. The container
-    // `other` has no labels, so nothing changes for it.
+    // The test covers both orders: the labels of `web` arrive before its first sample, and those of `db` after it. The
+    // container `other` has no labels, so it must keep the settings of the rule.
     stage.payload("info/docker/p/web", 0, info(labels).as_bytes());
     stage.sample("metrics/docker/p/db/memory", 1, 0, 60.0);
     stage.payload("info/docker/p/db", 2, info(labels).as_bytes());
@@ -955,7 +958,8 @@ notify = ["whatsapp"]
     for second in 0..=70_u64 {
         let value =
             if second > 60 { 50.0 } else { [80.1, 81.0, 79.9, 80.2][second as usize / 10 % 2 * 2] };
-        // In the first minute, every seventh sample is below the limit.
+        // In the first minute, every seventh sample dips below the `fire` limit but stays above the `clear` limit.
+        // These dips must not end the alert or make it fire again.
         let value = if second <= 60 && second % 7 == 6 { 79.5 } else { value };
         let now_ms = NOW_MS + second * 1000;
         let payload = format!("{{\"ts\":{now_ms},\"value\":{value}}}");
@@ -1154,8 +1158,8 @@ fn an_unmute_brings_forward_an_end_and_a_reminder_that_waited_for_the_mute() {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A user sets the clock back or forward by an hour, for example for summer time. The change of the
-/// clock does not affect any duration that the consumer measures.
+/// The test sets the clock back or forward by an hour, as a user might do for summer time. This must not affect any
+/// duration that the consumer measures.
 #[test]
 fn a_clock_that_is_set_back_holds_nothing_and_one_set_forward_hurries_nothing() {
     let rules = r#"
@@ -1243,7 +1247,8 @@ fn an_unmute_takes_the_mute_back() {
 #[test]
 fn in_quiet_hours_only_the_worst_rings_and_the_rest_is_told_together_in_the_morning() {
     let folder = tempfile::tempdir().expect("a folder");
-    // The quiet hours include the time of the first samples: NOW_MS is 02:52:07 UTC.
+    // `NOW_MS` is 02:52:07 UTC. The quiet hours are chosen so that the first samples fall within them, and the samples
+    // a minute later do not.
     let rules = r#"
 [quiet]
 from = "02:00"
@@ -1412,7 +1417,7 @@ fn who_was_told_instead_is_told_the_end_too() {
         stage.engine.on_event(Event::Delivered { id, arrived: true }, NOW_MS);
     }
     stage.engine.commit(NOW_MS + 2);
-    // After a restart, the consumer still knows that the fallback channel reported the alert.
+    // The test restarts the consumer, which must remember that the fallback channel reported the alert.
     drop(stage);
     let mut stage = Stage::mailing(folder.path(), BY_MAIL, vec![anna()]);
     stage.sample(CPU, 1, 0, 10.0);
@@ -1556,8 +1561,8 @@ fn a_fallback_tells_nobody_twice() {
     stage.engine.commit(NOW_MS + 1);
     assert!(stage.rung().is_empty(), "WhatsApp has already reported the alert");
     assert_eq!(stage.printed().matches("*** THRESHOLD EXCEEDED ***").count(), 1);
-    // Both channels of a rule fail, and there is no third. The alert is printed on the console
-    // once.
+    // In the second case, both channels of a rule fail, and no other channel is left as a fallback. The console must
+    // show the alert only once.
     drop(stage);
     let folder = tempfile::tempdir().expect("a folder");
     let both = BY_MAIL.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
@@ -1581,8 +1586,8 @@ fn a_channel_that_is_out_takes_no_room_from_another() {
     let memory = Memory::new("c1", NOW_MS);
     let stage = Stage::started(folder.path(), None, memory, rules, 0, vec![anna()], NOW_MS);
     let mut stage = stage.begun(NOW_MS);
-    // Fills the queue of the e-mail channel with the maximum number of messages. Each contains one
-    // alert.
+    // Fill the queue of the e-mail channel to its limit, with one message for each alert. The full queue must not block
+    // the message that the fallback channel, WhatsApp, sends below.
     for n in 0..256 {
         stage.sample(&format!("metrics/docker/m{n}/cpu"), n, 0, 90.0);
         stage.engine.commit(NOW_MS);
@@ -1641,7 +1646,8 @@ fn a_new_rule_on_a_topic_that_is_known_counts_silence_from_when_it_was_heard() {
     stage.engine.replace_rules(file::parse(Path::new("test"), &rules).expect("right"));
     assert_eq!(firing(&mut stage, NOW_MS + 500), [0.0; 0], "a new rule alone causes no alert");
     assert_eq!(firing(&mut stage, NOW_MS + 30_000), [30.0]);
-    // The consumer is restarted, and the rule has another name.
+    // The test renames the rule, so that the restarted consumer sees it as a new rule. This must not cause an alert
+    // either.
     drop(stage);
     let renamed = rules.replace("silent", "silence");
     let mut stage = Stage::by(folder.path(), &renamed, 0);
@@ -1959,7 +1965,8 @@ fn what_was_wrong_with_a_machine_ends_when_its_silence_is_told() {
     stage.engine.on_tick(NOW_MS + 31_000);
     stage.engine.commit(NOW_MS + 31_000);
     assert!(stage.rung().is_empty(), "sent once");
-    // The silent machine sends samples again, and its CPU use is as high as before.
+    // The silent machine sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
+    // and the alert `silent` must end.
     stage.sample_at(CPU, 4, NOW_MS + 40_000, 95.0);
     stage.engine.commit(NOW_MS + 40_000);
     let rules: Vec<_> = said(&stage.rung()).into_iter().map(|(rule, _)| rule).collect();
@@ -2030,8 +2037,8 @@ fire = "> 80"
     send(&mut stage, parts, 0, 95.0);
     send(&mut stage, others, 0, 95.0);
     assert_eq!(stage.deliver(NOW_MS), 8);
-    // After a minute without any samples, the topics in `goes_on` resume one second before the topics in `parts`. The
-    // consumer must not conclude from this delay that `parts` have stopped for good, and end their alerts.
+    // After a minute without any samples, the test resumes the topics in `goes_on` one second before those in `parts`.
+    // Such a short delay does not mean that `parts` have stopped for good, so their alerts must not end yet.
     for second in [60, 61] {
         send(&mut stage, goes_on, second, 0.0);
     }

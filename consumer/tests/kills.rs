@@ -217,7 +217,8 @@ async fn of_two_consumers_of_one_name_one_rings_and_the_other_takes_over() {
     second.until_line(FIRED).await;
     until("recorded", || broker.announced("hot") == ["firing", "ok", "firing"]).await;
 
-    // The first consumer is started again with its old state file. Then the second one is killed.
+    // Restart the first consumer with its outdated state file, and kill the second one so that the first takes over. It
+    // must not repeat what the second one has reported.
     let first = scene.start(&scene.here);
     until("the first waits", || first.log().contains("waiting for its end")).await;
     second.killed();
@@ -311,7 +312,8 @@ async fn lose_a_machine(group_wait: &str) {
     if is_lost {
         return;
     }
-    // The first consumer is started again with its old state file, which still lists the alert's message as unsent.
+    // The first consumer is started again with its old state file, which still lists the alert's message as unsent. It
+    // must not send that message, because the second consumer has already done so.
     let first = scene.start(&scene.here);
     until("the first waits", || first.log().contains("waiting for its end")).await;
     second.killed();

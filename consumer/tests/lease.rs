@@ -17,8 +17,9 @@ fn lease(broker: &FakeBroker, instance: &str) -> Lease {
     Lease::new(&config, "c1", instance, SystemClock::shared(), watching).expect("an id")
 }
 
-/// Lease records say which consumer is active. The first one takes its sequence number from the start offset of its own
-/// partition. The much higher start offset of another partition must have no effect.
+/// Lease records say which consumer is active. The sequence number of the first lease record is derived from the start
+/// offset of the partition that holds these records. The much higher start offset of another partition must have no
+/// effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_keeps_its_turn_where_another_partition_begins_far_beyond_that_of_the_turns() {
     let broker = FakeBroker::start();

@@ -66,11 +66,11 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         assert_eq!(status.code(), Some(0), "round {round}: {log}");
         lines.extend(printed);
         assert_eq!(broker.log().acknowledged["c1"], next, "acknowledged at the end: {log}");
-        // This sample is stored while no consumer runs.
+        // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
         next = broker.sample("producer2", now_ms(), 6.0) + 1;
     }
     let seen = offsets(&lines);
-    // The last sample is missing, because it was stored after the last consumer had ended.
+    // Every sample must have been printed except the last one, which was stored after the last consumer had ended.
     assert_eq!(seen.len() as u64, next - 1, "{seen:?}");
     assert!(seen.values().all(|times| *times == 1), "{seen:?}");
     assert!(lines.iter().any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@")));
@@ -89,7 +89,8 @@ async fn what_the_broker_sends_again_is_skipped() {
     }
     until("the state is written", || processed(folder.path(), 10)).await;
     let mut lines = first.killed();
-    // The broker behaves as if the acknowledgement had never arrived.
+    // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
+    // samples again, and the consumer must skip them.
     broker.log().acknowledged.insert("c1".to_owned(), 0);
     let second = Consumer::start(&broker, folder.path(), &["--samples"], &[]);
     until("acknowledged again", || broker.log().acknowledged["c1"] == 10).await;
@@ -283,7 +284,8 @@ async fn a_log_that_began_anew_is_noticed() {
     }
     until("the state is written", || processed(folder.path(), 5)).await;
     first.killed();
-    // The broker's data was deleted, so its log begins with offset 0 again.
+    // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
+    // must notice this.
     let broker = FakeBroker::start();
     let second = Consumer::start(&broker, folder.path(), &["--samples"], &[]);
     until("registered", || broker.log().acknowledged.contains_key("c1")).await;
@@ -304,8 +306,9 @@ async fn the_end_that_a_broker_without_a_leader_knows_is_not_believed() {
     }
     until("the state is written", || processed(folder.path(), 5)).await;
     first.killed();
-    // The next consumer connects to another broker. That broker's copy of the log lags behind, and
-    // there is no leader that it could ask for the real end of the log.
+    // The next consumer connects to another broker. That broker's copy of the log lags behind, and there is no leader
+    // that it could ask for the real end of the log. The consumer must not conclude from the short log that the data
+    // was deleted.
     let behind = FakeBroker::start();
     behind.log().leaderless = true;
     let second = Consumer::start(&behind, folder.path(), &["--samples"], &[]);

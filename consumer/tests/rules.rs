@@ -144,7 +144,8 @@ fn without_for_the_first_sample_fires_and_without_clear_the_first_other_one_clea
 fn a_load_that_dips_is_a_load_where_the_mean_counts() {
     let mut script = String::new();
     for second in 0..=180_u64 {
-        // For the first two minutes, the load is 0 in every fifth second. After that it stays 0.
+        // For the first two minutes, the load dips to 0 in every fifth second. The alert must fire despite these dips,
+        // because the rule checks the one-minute average. After that the load stays 0, so the alert must end.
         let value = if second >= 120 || second % 5 == 4 { 0 } else { 100 };
         let said = match second {
             60 => "fired, everyone",
@@ -170,8 +171,9 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // The alert fires again 58 minutes after it was resolved. To end now, it needs twice that time (116 minutes)
-    // without a failure. The last failure is over at minute 601, so the alert ends at minute 717.
+    // An alert that fires again soon is deliberately harder to end: it needs twice the time between the two alerts
+    // without a failure. Here, that is 2 * 58 = 116 minutes. The last failure is over at minute 601, so the alert ends
+    // at minute 717.
     let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
     assert_eq!(told, expect);
 }
@@ -549,7 +551,7 @@ fn what_is_no_toml_is_told_with_its_place() {
     assert!(mistakes.contains("not valid TOML"), "{mistakes}");
 }
 
-/// The file of the built-in rules also documents every key that a rule may have.
+/// The file of the built-in rules also serves as documentation, so it must show every key that a rule may have.
 #[test]
 fn the_built_in_rules_hold_no_mistake_and_show_every_key() {
     let rules = file::parse(Path::new("config/rules.toml"), DEFAULTS).expect("no mistake").list;

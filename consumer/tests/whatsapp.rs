@@ -329,14 +329,14 @@ async fn the_circuit_opens_leaves_twilio_alone_and_closes_again() {
     let delivered = events.iter().filter(|e| matches!(e, Event::Delivered { .. })).count();
     assert_eq!(delivered, 3, "{events:?}");
     assert!(began.elapsed() >= Duration::from_millis(400), "open for {:?}", began.elapsed());
-    // Three requests failed, and three succeeded. After the failures, no request was sent for a
-    // while (the circuit breaker was open).
+    // Six requests are expected: three that fail, and three that succeed. None may be sent in between, while the
+    // circuit breaker is open.
     assert_eq!(posts(&server).await.len(), 6);
 }
 
 #[tokio::test]
 async fn a_twilio_that_stays_away_is_given_up_in_the_end() {
-    // No server listens on this address.
+    // No server listens on this address, so every attempt to send fails, until the message is too old and is given up.
     let address = aklight_common::ports::reserve(0).expect("a port");
     let base_url = format!("http://{address}");
     let age_max = Duration::from_millis(200);

@@ -369,7 +369,7 @@ mod tests {
         ) {
             let (content, disk) = made(&runs);
             let Ok(made) = open(&*disk.shared(), &made_at()) else {
-                // Compression saves too little, so there is no compressed copy.
+                // No compressed copy is made if it would save too little space. Such an input leaves nothing to check.
                 return Ok(());
             };
             let on_disk = disk.contents(&made_at()).map(|bytes| bytes.len() as u64);

@@ -294,8 +294,8 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::format::{BatchHeader, BatchKind, encode_header};
 
-    /// A log may be written while it is scanned. If the cursor found no batch at a position, it may find one there when
-    /// it reads the position again.
+    /// A log may be written while it is scanned. So after a `jump`, the cursor must read the file again, and find a
+    /// batch that was not there at the first read.
     #[test]
     fn behind_a_jump_nothing_is_known_of_what_was_read_before() {
         let header = BatchHeader {

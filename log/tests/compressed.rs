@@ -227,8 +227,8 @@ fn what_stands_before_missing_segments_is_left_as_it_is() {
     let before = disk.contents(&paths[0]);
     let (log, report) = open(&disk, several_blocks());
     assert!(!report.is_clean());
-    // The first segment is not compressed, because entries are missing after it. The log tries that segment
-    // only once, and then compresses the other segments.
+    // The first segment must stay uncompressed, because entries are missing after it. The log must try that segment
+    // only once, and then go on to compress the others.
     assert_eq!(compress(&log).expect("compressed"), paths.len() - 3);
     assert_eq!(disk.contents(&paths[0]), before);
 }
@@ -361,8 +361,7 @@ fn a_disk_that_is_full_of_segments_gets_room_again_without_losing_any() {
     let (log, _) = open(&disk, options.clone());
     let used = |disk: &MemoryDisk| disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>();
     append(&log, samples(900)).expect("appended");
-    // The free space is too small for another uncompressed segment, but large enough for a compressed
-    // segment.
+    // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.
     disk.limit(used(&disk) + 50_000);
     assert!(log.can_compress(RaftIndex(900)) && log.is_short_of_room());
     let stored = read_good(&log);

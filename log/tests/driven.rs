@@ -208,8 +208,7 @@ fn a_crash_before_the_turn_loses_what_was_not_acknowledged_and_nothing_else() {
         let crashed = driven.disk.crash(seed);
         driven.disk.take_trace();
         let Driven { disk, log, driver, answers, .. } = driven;
-        // The log and its driver are dropped in either order. In both cases, nothing is written to the disk and
-        // no callback is called.
+        // The test drops the log and its driver in both orders. Neither order may write to the disk or call a callback.
         if seed % 2 == 0 {
             drop(driver);
             drop(log);

@@ -371,9 +371,10 @@ fn an_unfinished_write_is_cut_off_and_not_called_damage() {
 fn a_hole_before_what_vouches_for_it_is_damage_even_without_the_hint() {
     let (disk, batches) = filled();
     let path = segment_paths(&disk).pop().expect("some");
-    // This damages the first batch of the open segment. The header of each batch says how much of the log was synced
-    // when the batch was written. So the later headers prove that the first batch had been durable, and that this is
-    // damage and not a write torn by a crash.
+    // The test damages the first batch of the open segment. It also damages both slots of the file `committed`, so that
+    // only the batch headers can reveal the loss. The header of each batch says how much of the log was synced when the
+    // batch was written. So the later headers prove that the first batch had been durable, and that this is damage and
+    // not a write torn by a crash.
     disk.flip_bit(&path, 300);
     for slot in [0, 4096] {
         disk.flip_bit(&dir().join("committed"), (slot + 5) * 8);
@@ -417,7 +418,8 @@ fn an_open_that_fails_says_what_and_where_and_may_be_tried_again() {
 fn a_batch_in_the_wrong_place_is_damage_although_its_checksum_is_right() {
     let (disk, batches) = filled();
     let path = &segment_paths(&disk)[0];
-    // Batches 1 to 3 have the same length. Batch 1 is written over batch 2.
+    // The test copies batch 1 over batch 2, to get a valid batch in the wrong place. Batches 1 to 3 have the same
+    // length, so the copy fits exactly.
     let content = disk.contents(path).expect("there");
     let len = aklight_log::HEADER_BYTES + batches[1].body.len();
     let (from, to) = (64 + batches[0].body.len(), 64 + batches[0].body.len() + len);
@@ -451,8 +453,9 @@ fn an_empty_log_behind_a_purge_survives_a_torn_first_write() {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
-        // The next purge fails halfway. It writes the file `purged`, which names the last purged entry, but it does not
-        // create the new segment that follows this entry.
+        // The test makes the next purge fail halfway: it writes the file `purged`, which names the last purged entry,
+        // but does not create the segment that follows this entry. A log that is opened in this state must survive a
+        // torn write too.
         disk.fail("sync", FIRST_BEHIND_5, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
         let killed = disk.kill();
@@ -511,7 +514,8 @@ fn a_truncation_that_was_not_synced_stays_where_no_append_waits_for_a_sync() {
         assert!(truncate(&log, Some(0)).is_err());
         let mut disk = disk.kill();
         if seed % 2 == 0 {
-            // The log is opened once more, but the sync during the opening fails, and the process dies.
+            // For half of the seeds, the next start also fails to sync the truncation, and the process dies again. The
+            // truncated entries must not come back in this case either.
             disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
             let opened =
                 Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
@@ -557,8 +561,8 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
             let read = read_good(&log);
             assert!(read.len() == new.len() && read[0].header.base_offset == Offset(end_offset));
         } else {
-            // The purge had to truncate the log first, and that failed. So the log refuses writes,
-            // as after any failed truncation.
+            // A refused append is correct only if the purge lowers the end offset. Such a purge truncates the log
+            // first, which failed here, and the log refuses writes after any failed truncation.
             assert_eq!(end_offset, 4);
             log.close();
             assert!(open(&disk, small_segments()).1.is_clean());

@@ -302,7 +302,8 @@ fn whoever_waits_for_a_sync_is_told_of_that_one() {
     let first = save(&log);
     disk.wait_for_held_sync();
     append(&log, record(1)).expect("written meanwhile");
-    // The running sync succeeds, but the next sync fails.
+    // The disk is set to let the running sync succeed and to fail the next one. Each caller must get the result of its
+    // own sync: `first` a success, and `second` an error.
     disk.fail("sync", SEGMENT, 1, io::ErrorKind::Other);
     let second = save(&log);
     disk.release_syncs();

@@ -284,8 +284,8 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
         wait(|done| log.purge_to(Term(1), RaftIndex(upto), end.map(Offset), done))
     };
     let before = log.bounds();
-    // Each purge has a wrong or missing end offset. Entry 5 really ends at offset 15, and entry 43 at offset 120. Entry
-    // 60 is past the log's end, so its end offset must be given.
+    // Each purge is deliberately given a wrong end offset or none, and must be refused. Entry 5 really ends at offset
+    // 15, and entry 43 at offset 120. Entry 60 is past the log's end, so its end offset must be given.
     for (upto, end) in [(5, Some(16)), (43, Some(119)), (60, None)] {
         let refused = purge_to(upto, end).expect_err("refused");
         assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput, "{upto}");
@@ -353,8 +353,9 @@ fn who_searches_while_the_log_grows_finds_what_came_since() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
-    // The search `afar` begins at the start of the log each time. The search `near` stays in the newest
-    // segment.
+    // A search caches what it knows about one segment. `afar` begins at the start of the log each time, and `near`
+    // begins close to the end, where the segment is still growing. Both must give the same results as a search without
+    // a cache.
     let (mut afar, mut near) = (log.topic_search(&rare), log.topic_search(&rare));
     for index in 0..300 {
         let topic = if index % 70 == 40 { "rare/a" } else { "usual/b" };
@@ -454,8 +455,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     let (log, _) = open(&disk, small());
     let week = Retention { age_us: Some(7 * DAY_US), ..Retention::default() };
     let hour = Retention { age_us: Some(DAY_US / 24), ..Retention::default() };
-    // The clock is first correct, then days ahead, correct again, years ahead, in 1970, and finally
-    // correct again.
+    // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
+    // years ahead, in 1970, and finally correct again.
     for at_us in [NOW_US, NOW_US + 8 * DAY_US, NOW_US, 2 * NOW_US, 1, NOW_US] {
         wave(&log, at_us);
         assert_eq!(log.expired(&week), None, "{at_us}");
@@ -526,7 +527,8 @@ fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_wh
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
     append(&log, vec![records(0, 1, 2, 10), records(1, 1, 2, 900)]).expect("written");
-    // The next sync fails. As on Linux, a later sync then makes the two batches durable only if they are written again.
+    // The test makes the next sync fail. As on Linux, a later sync then makes the two batches durable only if they are
+    // written again. The reopened log must do so, or the power loss below would lose them.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(log.save_checkpoint(RaftIndex(1), Vec::new()).is_err());
     let disk = disk.kill();
@@ -757,7 +759,8 @@ struct Gated {
 
 #[derive(Default)]
 struct Gate {
-    /// 0 if the gate is open, 1 if it is closed, 2 if it is closed and a reader waits.
+    /// A test closes the gate to pause a read from the disk. The state is 0 if the gate is open, 1 if it is closed, 2
+    /// if it is closed and a reader waits.
     state: std::sync::Mutex<u8>,
     moved: std::sync::Condvar,
 }

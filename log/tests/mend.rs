@@ -47,7 +47,8 @@ fn aside(disk: &MemoryDisk) -> Vec<(PathBuf, Option<Vec<u8>>)> {
     aside.map(|path| (path.clone(), disk.contents(&path))).collect()
 }
 
-/// Repairs the log with the entries in `runs`, as if no entry were known to be committed.
+/// Repairs the log with `runs`, which are lists of consecutive entries from another copy of the log. No entry of the
+/// damaged log is treated as committed, so the repair may replace any of them.
 fn mend_with(disk: &MemoryDisk, runs: &[Vec<Batch>]) -> Result<MendReport, MendError> {
     mend(disk, dir(), runs, RaftIndex(0))
 }
@@ -123,7 +124,8 @@ fn a_loss_is_told_though_the_power_once_took_the_note_of_what_was_acknowledged()
             append(&log, vec![batch]).expect("appended");
         }
         // The file `committed` records the last acknowledged entry. It is not synced at each acknowledgement, so the
-        // crash may leave an older version of it.
+        // crash may leave an older version of it. The log must still notice the loss of its last entry, which the test
+        // cuts off below.
         let disk = disk.crash(seed);
         let (log, _) = open(&disk, small());
         let kept = read_good(&log);
@@ -146,7 +148,8 @@ fn bytes_between_two_entries_that_are_none_are_cut_out() {
     bytes.splice(first..first, *b"nine here");
     let file = disk.shared().open(&path).expect("opened");
     file.write_at(&[io::IoSlice::new(&bytes)], 0).expect("written");
-    // The index file is removed. Otherwise it would say that the segment is undamaged.
+    // The test removes the index file, so that opening the log scans the segment and finds the damage. The index would
+    // say that the segment is undamaged.
     disk.shared().remove(&path.with_extension("index")).expect("removed");
     let (log, report) = open(&disk, small_segments());
     assert_eq!(report.damaged.len(), 1, "{report:?}");
@@ -282,8 +285,9 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
     let [.., before, last] = &paths[..] else { panic!("too few: {paths:?}") };
     let (mut olds, mut all) = (0, 0);
     for (path, left) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
-        // The process dies before it has synced the file `committed`, which names the last acknowledged
-        // entry.
+        // The file `committed` names the last acknowledged entry, and so proves that the end of the log was lost. Kill
+        // the process before this file is synced. `Log::open` must then sync it, so that the proof survives a power
+        // loss.
         let start = disk.kill();
         start.cut(path, left);
         if path == before {
@@ -322,8 +326,9 @@ fn so_does_the_proof_that_a_place_in_the_middle_had_been_durable() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
-    // Normally the header of a later batch proves that an earlier batch was synced. These five batches are written
-    // together, so no header proves that for any of them.
+    // Normally the header of a later batch proves that an earlier batch was synced. These five batches are deliberately
+    // written together, so that no header proves it for any of them. Damage to one of them must still be reported, even
+    // after a power loss.
     append(&log, (1..6).map(|n| records(n, 1, 1, 50)).collect()).expect("appended");
     let healthy = read_good(&log);
     let start = disk.kill();
@@ -424,7 +429,8 @@ fn an_end_that_a_later_leader_replaced_is_mended_with_what_took_its_place() {
         assert!(report.left.is_empty() && report.lost_end.is_none());
         let what = format!("{count} of term {term}");
         check_whole(&disk, &replaced, &what);
-        // After the repair, the log's new last entry counts as the last acknowledged entry.
+        // After the repair, the log's new last entry must count as the last acknowledged entry. To check this, empty
+        // the last segment, and see up to which entry the log reports a loss.
         disk.cut(&segment_paths(&disk).pop().expect("some"), 0);
         let lost = lacks(&disk).lost_end.expect("lost again");
         assert_eq!((lost.upto_index.0, lost.term.0), (from + count - 1, term), "{what}");

@@ -175,8 +175,8 @@ fn a_part_that_is_damaged_is_no_answer_and_its_batch_tells() {
     let (disk, log) = filled(&options());
     log.close();
     let path = PathBuf::from(format!("{DIR}/00000000000000000000.log"));
-    // The segment begins with a small batch (`first` bytes), followed by a large one. Damage the third part of the
-    // large batch.
+    // The segment begins with a small batch (`first` bytes), followed by a large one. The test damages only one part of
+    // the large batch, to check that its other parts can still be read separately.
     let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
     disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
     let (log, _) = open(&disk, options());
@@ -195,7 +195,8 @@ fn a_part_that_is_damaged_is_no_answer_and_its_batch_tells() {
         }
     }
     assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");
-    // Once the damage is known, nothing of the batch is read any more.
+    // Reading the whole batch reveals the damage to the log. From then on, the log must refuse even the intact parts of
+    // this batch.
     assert!(log.read_offsets(Offset(3), end, 1).is_err());
     assert!((3..1203).all(|at| log.read_part(Offset(at), end).is_none()));
     assert!(log.read_part(Offset(1203), end).is_some());

@@ -255,8 +255,8 @@ mod tests {
         let place = folder.path().join("spool");
         let mut backlog = on(&place);
         backlog.push(record(1));
-        // Taking a sample from the backlog closes the file that holds it, so the next sample needs a new file. Creating
-        // that file fails while the folder is moved away.
+        // The test simulates a failing disk by moving the folder away, so that no file can be created. It first takes a
+        // sample, because that closes the current file and makes the next sample need a new one.
         assert_eq!(backlog.take_oldest().map(|taken| taken.record.sequence), Some(1));
         std::fs::rename(&place, folder.path().join("away")).expect("moved");
         backlog.push(record(2));

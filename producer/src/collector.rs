@@ -428,7 +428,8 @@ mod tests {
 
     #[test]
     fn a_process_with_several_threads_is_refused() {
-        // The test harness runs each test on a thread of its own, so this process has at least two threads.
+        // The test needs a process with several threads. It starts none itself, because the test harness already runs
+        // each test on a thread of its own.
         let plan = Plan {
             root: Root::system(),
             groups: Groups::find(&Root::system()),

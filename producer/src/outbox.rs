@@ -321,7 +321,8 @@ mod tests {
             ready.expect("waited");
             outbox.drive();
         }
-        // One measurement of 400 running containers produces 3,600 samples. The broker acknowledges none of them.
+        // One measurement of 400 running containers produces 3,600 samples. All of them must be sent at once and not
+        // marked as late, even though the broker has acknowledged none yet.
         for n in 0..3600_u64 {
             let payload = Sample::new(n, n, "percent").to_json().into_bytes();
             outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });

@@ -19,8 +19,8 @@ fn stopped_clocks_show_the_same_for_ever() {
     assert_eq!(SystemTime::now(), time);
     let since = time.duration_since(UNIX_EPOCH).expect("after 1970");
     assert_eq!(since, Duration::from_secs(standstill::BEGIN_S.into()));
-    // A paused tokio runtime has its own clock, which starts at the time of the stopped system clock and then advances.
-    // Outside the runtime, the clock stays stopped.
+    // The simulation still needs time to pass inside a paused tokio runtime. The runtime's own clock must start at the
+    // time of the stopped system clock, and then advance. Outside the runtime, the clock must stay stopped.
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
     let began = runtime.block_on(async {

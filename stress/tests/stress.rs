@@ -62,7 +62,8 @@ fn field(output: &Output, name: &str) -> f64 {
 
 #[test]
 fn cpu_is_really_burnt_and_the_summary_says_how_much() {
-    // The load lasts longer than the test needs, even on a busy machine.
+    // 600 seconds is deliberately far too long, so that the process is still running when the test stops it, even on a
+    // busy machine.
     let child = start(&["cpu", "600"]);
     wait_until(&child, "half a second of CPU", |pid| cpu_ticks(pid) >= 50);
     signal(&child, Signal::SIGTERM);

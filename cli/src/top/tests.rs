@@ -16,7 +16,7 @@ use super::ask::{Ask, BrokerAnswer, Members};
 use super::draw::{Theme, draw};
 use super::rows::Filter;
 
-/// The time of the records in these tests, a Thursday.
+/// The current time in these tests: 2026-11-26, 00:00 UTC.
 const NOW_MS: u64 = 1_795_651_200_000;
 
 fn message(topic: &str, payload: &Value) -> Message {
@@ -213,7 +213,8 @@ fn a_machine_whose_clock_is_wrong_is_not_silent() {
 #[test]
 fn whoever_looks_may_have_a_wrong_clock() {
     let mut app = app();
-    // The broker's clock is an hour behind the local one.
+    // The local clock is an hour ahead of the broker's. A sample that is new by the broker's clock must not be shown as
+    // stale.
     app.compare(NOW_MS - 3_600_000);
     let cpu = json!({ "ts": NOW_MS - 3_601_000, "value": 42, "cpus": 4 });
     store(&mut app, vec![message("metrics/docker/web/db/cpu", &cpu)]);
@@ -583,7 +584,8 @@ fn what_runs_is_listed_however_many_came_and_went() {
     let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
     let mut stored: Vec<Message> = jobs.iter().map(|name| removed(name)).collect();
     stored.extend(jobs.iter().map(|name| state(name, 100)));
-    // These containers were never reported as removed, because their producer stopped while they were still running.
+    // The `lost-` containers have old samples but were never reported as removed, as happens when a producer stops
+    // while they run. They must not crowd the running container `web` out of the list.
     stored.extend((0..9000).map(|n| state(&format!("lost-{n}"), 600)));
     stored.extend(running("web", 1.0, 1));
     store(&mut app, stored);

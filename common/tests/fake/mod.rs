@@ -25,7 +25,8 @@ pub const PARTITIONS: u32 = 2;
 pub struct Plan {
     /// Close the connection after the fake broker has stored this many records from it.
     pub drop_after: Option<usize>,
-    /// Store the last record before `drop_after` closes the connection, but do not answer it.
+    /// When `drop_after` closes the connection, leave the last record unanswered although it was stored. This simulates
+    /// a lost acknowledgement.
     pub swallow_last_answer: bool,
     /// Send only half of the last answer before `drop_after` closes the connection.
     pub halve_last_answer: bool,

@@ -309,7 +309,8 @@ pub(super) mod tests {
     fn every_flipped_bit_and_every_cut_is_noticed() {
         let good = encode(&full());
         for at in 0..good.len() {
-            // The last byte is not tested, because the file is still valid if its final newline is changed.
+            // The test skips the last byte on purpose: it is only the final newline, and the file stays valid if that
+            // is changed.
             let mut bad = good.clone();
             bad[at] ^= 1 << (at % 8);
             if at + 1 < good.len() {

@@ -449,7 +449,7 @@ mod tests {
         let topic = |n: u64| Topic::new(&format!("metrics/docker/run{n}/cpu")).expect("a topic");
         for n in 0..25_000 {
             memory.process(&topic(n), PartitionId(0), Offset(2 * n));
-            // This topic remains in use.
+            // The test keeps using topic 0, to check that the oldest topic is not evicted while it is in use.
             memory.process(&topic(0), PartitionId(0), Offset(2 * n + 1));
         }
         assert!((9_000..=TOPICS_MAX).contains(&memory.processed.len()));

@@ -97,7 +97,7 @@ mod tests {
         // In winter, local time is one hour ahead of UTC.
         assert!(!waits("2026-11-26T20:59:59Z") && waits("2026-11-26T21:00:00Z"));
         assert!(waits("2026-11-27T05:59:59Z") && !waits("2026-11-27T06:00:00Z"));
-        // In summer, local time is two hours ahead of UTC.
+        // The quiet hours must follow daylight saving time. In summer, local time is two hours ahead of UTC.
         assert!(waits("2026-07-01T20:00:00Z") && !waits("2026-07-02T05:00:00Z"));
         for evening in ["2026-11-26T21:00:00Z", "2026-11-27T05:59:59Z"] {
             let morning = at("2026-11-27T06:00:00Z");

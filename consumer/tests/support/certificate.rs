@@ -56,7 +56,7 @@ fn content(public_key: &[u8]) -> Vec<u8> {
         sequence(&[&[0x06, 3, 0x55, 0x1d, 17], &tagged(0x04, &names)])
     };
     sequence(&[
-        // Version 3, and a serial number.
+        // The X.509 version (3, which is encoded as 2), and the certificate's serial number.
         &tagged(0xa0, &[0x02, 1, 2]),
         &[0x02, 1, 1],
         &ecdsa_with_sha256(),

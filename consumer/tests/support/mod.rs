@@ -45,7 +45,7 @@ pub struct Log {
     /// Whether the fake broker says that the partitions have no leader. A broker without a leader
     /// reports the end offsets of its own copies, which may lag behind.
     pub leaderless: bool,
-    /// How often clients asked for the ends of the logs.
+    /// How many times clients asked for the end offsets of the partitions.
     pub asked_for_ends: usize,
     /// How often a consumer registered.
     pub registrations: usize,
@@ -54,8 +54,8 @@ pub struct Log {
     pub turns: Vec<(String, String)>,
     /// The start offset of the partition that holds `records`. Earlier records were deleted.
     pub start: u64,
-    /// How many times a producer has registered in order to write lease records. Lease records
-    /// decide which consumer is active.
+    /// How many times a consumer has registered as a producer in order to write its lease records. Lease records decide
+    /// which consumer is active.
     pub turn_takers: usize,
     /// How many of the next records about alerts the fake broker refuses with the error `busy`.
     pub busy: usize,
@@ -69,8 +69,9 @@ pub struct Log {
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
 /// The key `consumers/c1` maps to this partition.
 const TURNS: PartitionId = PartitionId(1);
-/// The fake broker refuses a sequence number that is more than this far below the producer's highest. A real broker
-/// works differently: it remembers 8,192 sequence numbers (PROTOCOL.md).
+/// The fake broker refuses a sequence number that is more than this far below the producer's highest. This simplifies
+/// the rule of a real broker, which remembers the 8,192 highest sequence numbers however far apart they are
+/// (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
 impl Log {

@@ -204,7 +204,8 @@ mod tests {
         lines.write(writing.as_fd(), &clock).expect("written");
         let dropped = lines.dropped();
         assert!(dropped > 0);
-        // The event is so long that it does not fit into the pipe after the last sample.
+        // The event is deliberately too long for the space that is left in the pipe. Unlike a sample, it must not be
+        // dropped, but written later.
         let event = Sample::new(1, 1_u64, "event").with("filler", "x".repeat(3000).as_str());
         lines.keep("events/x", &event);
         fill(&mut lines, 3);

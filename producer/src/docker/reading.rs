@@ -257,7 +257,8 @@ mod tests {
         }
     }
 
-    /// Podman 4.3 answers with zeros and nulls for values that it does not know.
+    /// Podman 4.3 answers with zeros and nulls for values that it does not know. These must not be reported as
+    /// measurements.
     #[test]
     fn podmans_numbers_are_what_they_mean_and_what_it_does_not_know_is_left_out() {
         let podman = |used_ms: u64, cpus: serde_json::Value| {

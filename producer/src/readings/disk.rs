@@ -319,7 +319,8 @@ mod tests {
         tree.put("/proc/diskstats", &stats(10));
         check(
             reader.read(at(1)).expect("read"),
-            // Only sda and nvme0n1 count. Each has read 10 sectors of 512 bytes.
+            // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
+            // sectors of 512 bytes.
             10_240.0,
             [
                 ("read_bytes_s", 10_240.0),

@@ -161,7 +161,8 @@ mod tests {
         }
     }
 
-    /// The traffic of a container passes three interfaces of its machine, and must be counted once.
+    /// The traffic of a container passes through three interfaces of its machine, but must be counted once. So only
+    /// interfaces that have a device (a network card) are counted.
     #[test]
     fn of_a_machine_only_interfaces_with_a_device_count() {
         let tree = Tree::new(&[
@@ -175,7 +176,8 @@ mod tests {
         tree.put("/proc/1/net/dev", &dev((3000, 500), (9000, 500)));
         assert_eq!(reader.read(at(1)).expect("read").expect("a sample").value(), 2500.0);
 
-        // A network adapter is plugged in, and the interface of a container is removed.
+        // A network adapter (`usb0`) is plugged in, and a container's interface (`eth1`) is removed. The reader must
+        // notice the new adapter, although the number of interfaces stays the same.
         tree.put("/sys/class/net/usb0/device/uevent", "");
         tree.put("/proc/1/net/dev", &dev((3000, 500), (0, 0)).replace("eth1", "usb0"));
         reader.read(at(2)).expect("read");

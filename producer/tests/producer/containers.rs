@@ -142,7 +142,7 @@ fn a_container_killed_for_memory_says_so_with_its_last_minute() {
     let state = wait_for(&broker, &state, |state| state["state"] == "exited");
     assert_eq!((&state["value"], &state["failed"]), (&0.into(), &1.into()));
     assert_eq!((&state["exit_code"], &state["oom_killed"]), (&137.into(), &1.into()));
-    // The event was sent before the sample that shows its effect.
+    // The producer must send the `die` event before the sample that shows the container as exited.
     let records = broker.records();
     let place = |topic: &str, field: &str, value: &Value| {
         records.iter().position(|r| r.topic == topic && r.sample[field] == *value)

@@ -8,8 +8,8 @@ use crate::support::{FakeBroker, FakeEngine, Producer, event, wait_until};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
-/// Returns the version information of Docker 29. Docker 29 no longer supports any of the API
-/// versions that Docker 20 supports.
+/// Returns the version information of Docker 29. Docker 29 supports none of the API versions of Docker 20, so the
+/// producer cannot use one fixed version for all container engines.
 fn docker_29() -> Value {
     json!({"Version": "29.0.1", "ApiVersion": "1.52", "MinAPIVersion": "1.44",
         "Components": [{"Name": "Engine", "Version": "29.0.1"}]})
@@ -376,8 +376,8 @@ fn one_that_the_engine_cannot_tell_of_is_passed_over_and_others_are_watched() {
 fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     let scene = Scene::of(docker_29());
     let Scene { engine, broker, .. } = &scene;
-    // The container engine never answers two requests: the request for the description of one
-    // container, and the request for the measurements of another container.
+    // Make the container engine hang on two requests: for the description of container `aaaa`, and for the measurements
+    // of `bbbb`. Neither may delay the samples of the third container, `web`.
     engine.put("aaaa", "hangs", json!({}));
     engine.hang("/containers/aaaa/json");
     engine.put("bbbb", "half", json!({}));
@@ -389,8 +389,8 @@ fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     let first = scene.wait_for(topic, |_| true);
     let both_given_up = |log: &str| log.matches("a container is skipped").count() == 2;
     assert!(!both_given_up(&producer.log()), "other containers had to wait: {}", producer.log());
-    // The request for the measurements of container `bbbb` (named `half`) hangs. The producer reports this container's
-    // event only after that request has timed out. It reports the events of other containers at once.
+    // The test has made the request for the measurements of container `bbbb` (named `half`) hang. This container's
+    // event is therefore delayed until the request times out. The events of other containers must not wait.
     let nanos = 4_000_000_000_000_000_000;
     engine.tell(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
     engine.tell(&event("oom", ID, nanos + 1, &json!({})));
@@ -416,6 +416,7 @@ fn one_whose_image_has_lost_its_name_is_watched_on() {
     wait_for_the_loss(&producer);
     // After its restart, the container engine lists the container differently. The image is shown as a hash, because
     // its tag has moved to another image. And a link alias, `/tmp/alias`, comes before the container's real name.
+    // Either change could make the filters in `flags` reject `web`, but the producer must keep watching it.
     scene.engine.answer(
         "/containers/json",
         json!([
@@ -455,8 +456,9 @@ fn an_event_that_is_older_than_the_one_before_it_is_told() {
     scene.wait_for("metrics/docker/p1/web/state", |_| true);
     scene.wait_for("metrics/docker/p1/db/state", |_| true);
     let nanos = 4_000_000_000_000_000_000;
-    // The first two events have the same time. The third is half a second older, and the fourth
-    // comes from a clock that was set back by an hour.
+    // The producer must report every event, even one that is not newer than the previous event. The first two events
+    // have the same time. The third is half a second older, and the fourth comes from a clock that was set back by an
+    // hour.
     for (id, name, nanos) in [
         (ID, "web", nanos),
         ("dddd", "db", nanos),

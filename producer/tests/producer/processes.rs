@@ -98,8 +98,8 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
     let broker = FakeBroker::start();
     let mut producer = Producer::start(&broker.address(), folder.path());
     let collectors = producer.collectors();
-    // A terminal sends the signal to the whole process group. This test signals the collectors
-    // first and the parent last.
+    // A terminal sends SIGINT to the whole process group. The test signals the child processes (collectors) first, to
+    // check that they ignore the signal and keep measuring until their parent stops them.
     collectors.into_iter().for_each(|pid| send(pid, Signal::SIGINT));
     for metric in ["cpu", "memory"] {
         let seen = broker.records_of(metric).len();

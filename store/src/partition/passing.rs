@@ -229,8 +229,9 @@ mod tests {
         ]
     }
 
-    /// Clients receive a record as a line of text with `|` between the fields. So a `|` or a
-    /// newline in a topic would change the meaning of the line.
+    /// Clients receive a record as a line of text with `|` between the fields. So a `|` or a newline in a topic would
+    /// change the meaning of the line. A batch from another broker must therefore be refused if it has an invalid
+    /// topic.
     #[test]
     fn what_has_no_topic_does_not_come_in() {
         let mut builder = BodyBuilder::new();

@@ -386,8 +386,8 @@ mod tests {
         sequences.store((1..1000).step_by(2).map(|n| ("early", n, Offset(n))));
         let mut offset = 1000;
         for id in 0..200 {
-            // Consecutive sequence numbers would be stored together as one run. None of these are consecutive, so each
-            // needs a run of its own.
+            // Consecutive sequence numbers would be stored compactly as one range (a run). The test avoids them, so
+            // that each number needs its own run and the table fills up.
             let id = format!("p{id}");
             sequences.store((0..SEQUENCE_WINDOW).map(|n| {
                 offset += 1;

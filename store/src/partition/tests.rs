@@ -236,7 +236,7 @@ impl Network {
     }
 
     /// Carries a broker's answers over the simulated network to `arrive`, until the stream breaks. Later answers are
-    /// discarded, so the answering broker does not notice the break.
+    /// still read and then discarded, to simulate a break that the answering broker does not notice.
     async fn carry_back(
         self: Arc<Self>,
         mut answers: Answers,
@@ -330,8 +330,8 @@ impl Broker {
         once: bool,
     ) -> impl Future<Output = Told> + Send + use<> {
         let mut builder = BodyBuilder::new();
-        // A batch of four records gets long keys. The batch is then too large to be stored by the caller's own thread,
-        // so it is sent to the mailbox of the partition's actor.
+        // A small batch may be stored by the caller's own thread, but a large one is sent to the mailbox of the
+        // partition's actor. To test both paths, batches of four records are made large with long keys.
         let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
         let begins_us = self.stamp.next_us(self.stamp.now_us());
         for (time_us, number) in (begins_us..).zip(&numbers) {
@@ -370,7 +370,8 @@ impl World {
         let dice: Dice = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
         let group = GroupId::Partition(PartitionId(0));
         let commits = Arc::new(watch::channel(0).0);
-        // The clocks of the brokers differ by minutes.
+        // The clocks of the brokers deliberately differ by minutes. The timestamps in the log must still increase when
+        // the leader changes.
         let clocks = (0..BROKERS).map(|n| ManualClock::at(1_000_000_000 - n * 100_000_000));
         let stamps: Vec<_> = clocks.map(|clock| Arc::new(Stamp::new(clock))).collect();
         let machines =
@@ -594,7 +595,7 @@ async fn run(seed: u64, seen: &mut Seen) -> Vec<String> {
     }
     unrest.abort();
     world.faulty.store(0, Ordering::Relaxed);
-    // By the end of this time, every message that was on its way has arrived or is lost.
+    // Wait until every message in transit has arrived or is lost, so that none of them disturbs the final writes.
     sleep(Duration::from_secs(30)).await;
     world.raft.elect().await;
     sleep(Duration::from_secs(10)).await;

@@ -105,8 +105,8 @@ mod tests {
 
     const ME: BrokerId = BrokerId(1);
 
-    /// Builds openraft metrics for a test. `voted` is the term of the vote, and `applied` is the term of the
-    /// last applied entry. The current term is given separately.
+    /// Builds openraft metrics for a test. `term` is the current term, `voted` is the term of the vote, and `applied`
+    /// is the term of the last applied entry.
     fn told(
         state: ServerState,
         leader: Option<u64>,

@@ -178,7 +178,8 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
     let mut copy = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
     copy.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("it is installed");
-    // The broker crashes here. Without the crash, openraft would purge the log next.
+    // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
+    // purge instead.
     let copy = Group::start(group_on(2, log.clone(), Begin::Join)).await.expect("it starts again");
     let stands_for = snapshot.meta.last_log_id.expect("entries");
     let purged = log.bounds().purged.map(|(term, index)| (term.0, index.0));
@@ -343,7 +344,8 @@ async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() 
         let (mut proposed, mut answers) = (Vec::new(), Vec::new());
         for number in 1..=100 {
             let mut body = aklight_common::record::BodyBuilder::default();
-            // Some batches are small enough to be written in the caller's thread, and some are not.
+            // The batch size varies so that both ways of writing are tested: only small batches are written in the
+            // caller's thread.
             for _ in 0..=number % 5 {
                 body.push(&aklight_common::record::Record::new("t", b"", &[number; 5_000]));
             }

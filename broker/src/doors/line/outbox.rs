@@ -276,8 +276,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_is_cut_off_in_a_shared_line_finds_its_rest() {
-        // The client accepts `taken` bytes of the lines. In two of the cases, these bytes end in
-        // the middle of a line.
+        // The client stalls after `taken` bytes. Lines have 10 bytes, so two of the cases deliberately stall in the
+        // middle of a line. That line must be completed before the error is sent.
         for taken in [6_005, 6_010, 9_999] {
             let (mut client, socket) = duplex(3 + taken);
             let mut out = Outbox::new(Box::new(socket), STALLED_MAX);

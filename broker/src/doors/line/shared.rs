@@ -317,7 +317,8 @@ pub(super) mod tests {
             let (mut names, mut own) = (HashMap::new(), Numbers::default());
             for (nth, (records, base)) in (0..).zip(&batches) {
                 let (partition, batch) = (PartitionId(2), batch(nth, 1, *base, records));
-                // Every second batch is made to look far behind the end of the log, so that its lines are not cached.
+                // The test covers both cached and uncached lines. So for every second batch, it claims that the end of
+                // the log is far ahead, which keeps the batch out of the cache.
                 let end = Offset(batch.header.end_offset().0 + nth % 2 * NEAR_RECORDS);
                 let lines = shared.of((partition, false), &batch, end, &mut own).expect("decodes");
                 prop_assert_eq!(lines.topics().len(), records.len());

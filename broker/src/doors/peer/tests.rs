@@ -260,8 +260,8 @@ async fn an_error_is_the_last_answer() {
 async fn a_lane_that_stands_still_holds_up_no_other() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
-    // These streams are not read, and there are enough of them to fill the HTTP/2 flow-control window of their
-    // connection.
+    // The test blocks one connection on purpose. It opens enough unread streams to fill the connection's HTTP/2
+    // flow-control window.
     let mut stalled = Vec::new();
     for _ in 0..10 {
         let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
@@ -271,7 +271,8 @@ async fn a_lane_that_stands_still_holds_up_no_other() {
     }
     let body = Bytes::from(vec![0; 1000]);
     let same = envelope(Kind::Snapshot, body.clone());
-    // After a while, the unread streams fill their connection, and calls on it get no answer.
+    // The test needs a blocked connection. So it repeats a call until one gets no answer, which shows that the unread
+    // streams have filled the connection.
     let ttl = Duration::from_millis(100);
     let ask = || transport.call(&broker.peer(), same.clone(), ttl);
     let filled = async { while ask().await.is_ok() {} };
@@ -322,7 +323,7 @@ async fn answers_that_nobody_reads_make_the_handler_wait() {
     }
     let more = answered() - before - 100;
     assert!(before + more <= 2 * window + 2, "{before} and {more} answers of 1 MiB");
-    // The answers that had to wait were not lost.
+    // The handler had to wait because its answers were not read. The answers must all arrive once the test reads them.
     assert_eq!(answers.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
 }
 

@@ -181,11 +181,12 @@ fn whether_an_end_was_asked_for_is_known_when_the_engine_has_forgotten_it() {
             let mut states = told.into_iter().filter(|(topic, _)| topic.ends_with("/state"));
             states.next_back().expect("a state").1["failed"].clone()
         };
-        // The container engine was restarted.
+        // Simulate a restart of the container engine. The producer must still know whether the container failed or was
+        // stopped on purpose.
         scene.take(News::Lost("it does not answer".to_owned()));
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
-        // Now the whole machine is restarted, and not only the container engine.
+        // The producer must also know this after its own restart, as when the whole machine is restarted.
         scene.restart();
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
@@ -419,8 +420,8 @@ fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
 fn a_restart_by_the_engine_is_told_in_place_of_a_start() {
     let mut scene = Scene::new(Filter::default());
     scene.seen(running(ID, "web"), None);
-    // The restart is so fast that the container is running again by the time the producer asks the container engine why
-    // the container stopped.
+    // Simulate a restart so fast that the container is running again by the time the producer asks the container engine
+    // why it stopped. The exit must still be reported.
     let told = scene.seen(restarted(1), Some(Action::Die(Some(1))));
     assert_eq!(events(&told), ["die"]);
     assert_eq!(told[0].1["exit_code"], 1);
@@ -442,7 +443,8 @@ fn what_was_missed_is_told_once_from_the_difference() {
     scene.seen(running(ID, "web"), None);
     scene.tick();
     assert_eq!(events(&scene.seen(ended(3), None)), ["die"]);
-    // The container engine's `die` event arrives after the producer has already reported the exit.
+    // The container engine's `die` event arrives after the producer has already reported the exit. The exit must not be
+    // reported again.
     let late = Happening { action: Action::Die(Some(3)), ts_ms: 900 };
     assert_eq!(events(&scene.take(News::Seen(Box::new(ended(3)), Some(late)))), [""; 0]);
     scene.tick();
@@ -461,7 +463,8 @@ fn a_clock_that_is_set_back_silences_nobody() {
     take(&mut scene, News::Seen(Box::new(running(ID, "web")), None), hour(1));
     let told = take(&mut scene, News::Seen(Box::new(ended(3)), None), hour(2));
     assert_eq!(events(&told), ["die"]);
-    // The clock is set back by an hour, and half a minute passes.
+    // The test sets the wall clock back by an hour, and lets half a minute pass. Events and `info` records must still
+    // be sent.
     let happening = Happening { action: Action::Start, ts_ms: 33_000 };
     let started = News::Seen(Box::new(restarted(0)), Some(happening));
     assert_eq!(events(&take(&mut scene, started, at(33))), ["start"]);
@@ -549,7 +552,8 @@ fn one_without_files_is_measured_by_the_engine() {
             "online_cpus": 4}});
         Box::new(serde_json::from_value(stats).expect("stats"))
     };
-    // The container engine is on another machine, and the local `/proc/stat` cannot be read.
+    // The test removes the local `/proc/stat` to show that it is not needed if the container engine is on another
+    // machine.
     scene.tree.remove("/proc/stat");
     scene.containers.tick(at(1), &mut scene.lines);
     let told = scene.told();
@@ -651,7 +655,8 @@ fn networks_of(scene: &mut Scene, names: [&str; 3]) -> [(Json, bool); 3] {
 fn a_network_is_of_the_container_that_made_it_whatever_was_asked_for() {
     let mut scene = Scene::new(Filter::default());
     let dev = " eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
-    // Two network namespaces: process 1 is in the machine's, and process 5 is in a separate one.
+    // The test sets up two network namespaces: the machine's (process 1) and a separate one (process 5). The producer
+    // identifies a namespace by the inode of `net/dev`, so a hard link to that file puts another process into it.
     scene.tree.put("/proc/1/net/dev", dev);
     scene.tree.put("/proc/5/net/dev", dev);
     let mut put = |name: &str, pid: i32, network_mode: &str, space: i32| {

@@ -88,8 +88,8 @@ fn v2_groups_are_found_wherever_engines_put_them() {
 
 #[test]
 fn podmans_monitor_is_not_the_container() {
-    // The control group of Podman's monitor process also has the container's id in its name. It is nearer to the root
-    // than the container's group, so a search for the id finds it first.
+    // The control group of Podman's monitor process also has the container's id in its name. The test puts it nearer to
+    // the root than the container's group, so that a search for the id meets it first. The search must skip it.
     let group = format!("machine.slice/pod.slice/libpod-{ID}.scope");
     let tree = v2(&group, &format!("0::/../libpod-{ID}.scope\n"));
     tree.put(&format!("/sys/fs/cgroup/machine.slice/libpod-conmon-{ID}.scope/memory.current"), "9");
@@ -135,8 +135,8 @@ fn v1_controllers_are_folders_of_their_own_and_the_unified_one_has_the_pressure(
 fn a_process_of_somebody_else_is_not_taken_for_the_containers() {
     let tree = v2("system.slice/sshd.service", "0::/system.slice/sshd.service\n");
     assert!(read(&tree, ID, 77).is_none());
-    // Process 77 does not belong to the container. The container's group is still found by its id, but the
-    // network counters of that process are not read.
+    // The test passes 77 as the container's process id, but that process belongs to sshd. The container's cgroup must
+    // still be found by the container's id. The network counters of process 77 must not be read.
     let tree = v2(&format!("docker/{ID}"), "0::/system.slice/sshd.service\n");
     assert!(read(&tree, ID, 77).expect("files").network.is_none());
 }

@@ -43,8 +43,8 @@ pub struct FakeEngine {
     accepting: Option<JoinHandle<()>>,
 }
 
-/// Returns an event as container engines write it. Since API version 1.52, events have no `status`
-/// and no `id`.
+/// Returns an event as container engines write it. The fields `status` and `id` are left out on purpose, because
+/// engines no longer send them since API version 1.52.
 pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
     json!({"Type": "container", "Action": action, "scope": "local", "time": nanos / 1_000_000_000,
         "timeNano": nanos, "Actor": {"ID": id, "Attributes": attributes}})

@@ -66,7 +66,7 @@ impl Producer {
     /// Returns the id of the child process called `name`. Both its short name (in `ps`) and its
     /// whole command line (in `ps aux`) must match `name`.
     pub fn collector(&self, name: &str) -> Option<u32> {
-        // The kernel keeps 15 bytes of the short name.
+        // The kernel truncates the short name (`comm`) to 15 bytes, so only these are compared.
         let short = &name[..name.len().min(15)];
         children(self.pid()).into_iter().find(|pid| {
             let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
