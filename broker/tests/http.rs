@@ -284,8 +284,9 @@ fn records_come_newest_first_from_every_partition() {
     let (_folder, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..20 {
-        // Records without a key are distributed over the partitions round-robin.
+        // Records without a key go to the two partitions in turn. With three records a round, so do the events.
         nc.ask(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
+        nc.ask("PRODUCE|other||{}");
         nc.ask("PRODUCE|other||{}");
     }
     let records = json(broker.http, "/api/records?match=events/%23&limit=5");

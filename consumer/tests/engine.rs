@@ -956,8 +956,7 @@ notify = ["whatsapp"]
     stage.engine.watch(Some(NOW_MS));
     let mut rung = Vec::new();
     for second in 0..=70_u64 {
-        let value =
-            if second > 60 { 50.0 } else { [80.1, 81.0, 79.9, 80.2][second as usize / 10 % 2 * 2] };
+        let value = if second > 60 { 50.0 } else { [80.1, 79.9][second as usize / 10 % 2] };
         // In the first minute, every seventh sample dips below the `fire` limit but stays above the `clear` limit.
         // These dips must not end the alert or make it fire again.
         let value = if second <= 60 && second % 7 == 6 { 79.5 } else { value };
