@@ -1,4 +1,4 @@
-//! Writes the records `rollup/30d/…`, so that charts can show times whose samples retention has already deleted.
+//! Writes the records `rollup/30d/…`, so that charts can show the past even after its samples have been deleted.
 //!
 //! Each of these records is called a month, and belongs to one topic below `metrics/`. It holds that topic's hourly
 //! values for the last 30 days. Every few hours, a new month is written from the previous month and the records that
