@@ -175,7 +175,10 @@ fn run_seed(batch: &Batch, seed: u64, summary: &Mutex<Summary>) -> bool {
         for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
             println!("  {line}");
         }
-        println!("  to see it: cargo run --release -p aklight-sim -- {} --trace", words.join(" "));
+        println!(
+            "  to see it: cargo run --profile dist -p aklight-sim -- {} --trace",
+            words.join(" ")
+        );
     }
     is_bad
 }
