@@ -42,8 +42,8 @@ pub struct Plan {
     pub rate: Option<u64>,
     /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub safety: Safety,
-    /// The retention limit of a partition, in bytes. The benchmark pauses one subscriber for a while. If `None`, the
-    /// limit is 1.5 times the bytes that a partition receives during that pause.
+    /// The retention limit of a partition, in bytes. If `None`, the limit is 1.5 times the bytes that a partition
+    /// receives during the pause that the benchmark imposes on one subscriber.
     pub retention_bytes: Option<u64>,
     /// The number of topics, which are used in turn.
     pub topics: usize,

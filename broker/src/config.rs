@@ -395,8 +395,8 @@ pub(crate) fn is_local(place: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(is_loopback)
 }
 
-/// Returns whether only this machine can connect to the address. The standard library's `is_loopback` does not
-/// recognize `::ffff:127.0.0.1`.
+/// Returns whether only this machine can connect to the address. Unlike the standard library's `is_loopback`, this also
+/// recognizes `::ffff:127.0.0.1`.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }

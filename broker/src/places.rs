@@ -79,8 +79,8 @@ struct Seat {
 }
 
 impl Places {
-    /// Creates `max` connection slots (places). A connection can be replaced by another one after it has been quiet for
-    /// `quiet`.
+    /// Creates `max` connection slots (places). A connection that has been idle for the duration `quiet` can lose its
+    /// slot to a new connection.
     #[must_use]
     pub fn new(max: usize, quiet: Duration, clock: SharedClock) -> Arc<Self> {
         let quiet_us = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);

@@ -85,8 +85,8 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
         nc.refused(command, "unavailable");
         assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", asked.elapsed());
     }
-    // Several records with headers are sent together. The broker must not wait for a majority
-    // separately for each of them.
+    // Twenty records with headers are sent together while there is no majority. The broker must refuse them all
+    // quickly, and not wait for a separate timeout for each of them.
     let asked = Instant::now();
     nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
     for _ in 0..20 {

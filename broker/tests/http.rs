@@ -187,9 +187,9 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     for (back, value) in [(1000, 200), (25, 5), (15, 3)] {
         produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
     }
-    // The first of these one-minute rollups is already part of the last five-minute rollup, so the history must not
-    // count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps occur
-    // when a producer restarts.
+    // The first of these one-minute rollups is already included in the newest five-minute rollup, so the history must
+    // not count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps
+    // occur when a producer restarts.
     for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
         produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
     }
@@ -235,7 +235,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
             line("g", "samples", &[6.0]),
         ]
     );
-    // Steps that are shorter than five minutes are made of one-minute rollups.
+    // If the points of a chart are less than five minutes apart, they are computed from one-minute rollups.
     assert_eq!(lines(360)[0], line("h", "rollup/1m", &[60.0, 35.0, 18.5]));
 }
 
@@ -284,7 +284,8 @@ fn records_come_newest_first_from_every_partition() {
     let (_folder, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..20 {
-        // Records without a key go to the two partitions in turn. With three records a round, so do the events.
+        // Records without a key go to the two partitions in turn. Each round sends an odd number of records, so the
+        // `events/` records alternate between the partitions too.
         nc.ask(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
         nc.ask("PRODUCE|other||{}");
         nc.ask("PRODUCE|other||{}");
@@ -342,8 +343,8 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
     }
     nc.send("PING|all");
     while nc.line().expect("an answer") != "PONG|all" {}
-    // The records must be followed by a `cut` event, with which the broker disconnects a slow client. If the broker
-    // kept the client, an `alive` event would follow instead.
+    // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
+    // stayed open, that event would be `alive`.
     let mut rest = std::iter::from_fn(|| events.next());
     let last = rest.find(|(name, _)| name != "records").expect("a last event");
     assert_eq!(last.0, "cut");
@@ -638,8 +639,8 @@ fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
             produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
-    // The test stores more data than one request may read, so that a request reads only the first records of each time
-    // step. The limit on the number of steps must hold in this case too.
+    // The test stores more data than one request may read. The broker then reads only the first records of each time
+    // step. Even so, the reply must not have more steps than the request asked for (`points`).
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));
@@ -672,8 +673,8 @@ fn a_history_of_too_much_loses_neither_its_newest_values_nor_a_word_about_it() {
     produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
-    // With this much data, the broker reads only the first records of each step. So the period (900 steps of 960 ms) is
-    // chosen to make the newest record the first one of the last step.
+    // The query divides its period into 900 steps of 960 ms. With this much data, the broker reads only the first
+    // records of each step. So the last step is made to begin at the newest record.
     let (from, to) = (newest - 899 * 960, newest + 960);
     let path = format!("/api/history?match=t&points=900&from={from}&to={to}");
     let history = json(broker.http, &path);
@@ -755,8 +756,8 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     let (_folder, broker) = broker();
     let (status, said) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
     assert_eq!((status, said.contains("metrics/shop/orders is 42")), (200, true), "{said}");
-    // A plain number must also be accepted with the content type that curl uses (the value 43), and over the line
-    // protocol (the value 7).
+    // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
+    // over the line protocol.
     let form = "application/x-www-form-urlencoded";
     assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
     broker.connect().ask("PRODUCE|metrics/shop/carts|k|7");

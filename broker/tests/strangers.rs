@@ -76,12 +76,13 @@ fn http_is_answered_however_many_connections_wait_for_their_clients() {
     drop((idle, not_reading));
 }
 
-/// Many clients each send many requests at once, so most requests wait for their turn. The broker does not read from a
-/// connection while a request of that connection waits. It must still answer a new client's health check soon.
+/// Many clients each send many requests at once, so most requests wait for their turn. While a request waits, the
+/// broker reads nothing more from its connection. Even with so many stalled connections, the broker must answer a new
+/// client's health check soon.
 #[test]
 fn http_is_answered_however_many_requests_wait_for_their_turn() {
-    /// The time limit for the health check. It is shorter than the broker's timeout for queued requests, so the health
-    /// check cannot pass by waiting for that timeout.
+    /// The time limit for the health check. It is deliberately shorter than the broker's timeout for queued requests.
+    /// Otherwise the test would pass even if the broker answered only after the queued requests had timed out.
     const SOON: Duration = Duration::from_secs(8);
     let (_folder, broker) = started_with(&[]);
     let mut nc = broker.connect();

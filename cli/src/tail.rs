@@ -2,8 +2,8 @@
 //!
 //! No record is missed or printed twice when the output changes from stored to live records. The subscription is opened
 //! first and reports the offset at which it begins in each partition. The records before these offsets are fetched and
-//! printed. The live records wait until this is finished. The broker keeps no offsets for this consumer, and the client
-//! reconnects by itself.
+//! printed. The live records wait until this is finished. The subscription is not persistent, so the broker keeps no
+//! offsets for it. If the connection breaks, the client reconnects by itself.
 
 use std::process::ExitCode;
 use std::time::Duration;

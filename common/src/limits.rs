@@ -15,10 +15,9 @@ pub const TOPIC_LEVELS_MAX: usize = 32;
 /// `metrics/docker/{id}/{container}/{metric}` must still fit into a topic.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// The maximum number of sequence numbers that a partition remembers for each producer. The partition
-/// forgets the lowest numbers first. It refuses records with a forgotten number, because they may be
-/// duplicates. This is also the maximum number of unanswered records of a client, because the client may
-/// have to resend all of them. Source: PROTOCOL.md.
+/// The maximum number of sequence numbers that a partition remembers for each producer. The partition forgets the
+/// lowest numbers first. It refuses records with a forgotten number, because they may be duplicates. So a client must
+/// not have more unanswered records than this, because it may have to resend all of them. Source: PROTOCOL.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
 /// The maximum number of headers of a record. The limit is low because every reader has to process all

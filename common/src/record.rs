@@ -203,8 +203,8 @@ impl BodyBuilder {
     /// The finished body.
     #[must_use]
     pub fn finish(mut self) -> Body {
-        // A large unused capacity is released, because a body may be kept for a long time, and only its length
-        // is counted as used memory.
+        // Release a large unused capacity. A body may be kept for a long time, and memory accounting counts only its
+        // length, not its capacity.
         if self.bytes.capacity() / 4 > self.bytes.len() / 3 {
             self.bytes.shrink_to_fit();
         }

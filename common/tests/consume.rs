@@ -232,8 +232,9 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         }
         broker.hang_up(false);
         got.extend(payloads(&mut subscription, 20).await);
-        // Most records are deliberately left unacknowledged, because even these must not be delivered twice after a
-        // reconnection. Only every other round acknowledges one: the first record that it added to partition 0.
+        // The subscription must not deliver a record twice after a reconnection, even if the record was not
+        // acknowledged. To test this, most records stay unacknowledged. Every other round acknowledges only its first
+        // record in partition 0.
         if round % 2 == 1 {
             subscription.ack(&topic, Offset(10 * round), PartitionId(0));
         }

@@ -113,8 +113,8 @@ proptest! {
     }
 }
 
-/// The search among thousands of patterns follows the few levels of the topic, so it visits only a
-/// few nodes. The search among thousands of topics finds exactly the matching ones.
+/// Matching one topic against thousands of patterns must visit only a few tree nodes, because the search follows the
+/// levels of the topic. Matching one pattern against thousands of topics must find exactly the matching topics.
 #[test]
 fn thousands_of_topics_meet_thousands_of_patterns() {
     let mut topics = TopicTree::new();

@@ -83,9 +83,9 @@ mod tests {
             (1, 6, r#"{"ts":6000,"value":1}"#, false),
         ] {
             let sample = message("metrics/docker/old/cpu", partition, offset, payload);
-            // Only the machine's own samples show that it is back, because the last samples of its containers may be in
-            // any partition. So this sample from one of its containers must be ignored, although it is stored after
-            // `gone`.
+            // This sample of a container is stored after `gone`, but must not count as a sign that the machine is back.
+            // Only the machine's own samples count. The samples of its containers may be in any partition, so their
+            // order relative to `gone` is generally unknown.
             let container = message("metrics/docker/old/web/cpu", 0, 99, r#"{"ts":1,"value":1}"#);
             let records = [gone.clone(), sample, container];
             let forgotten = Forgotten::among(records.iter());

@@ -14,11 +14,11 @@
 //! working, and the next turn is another's ─▶ lost
 //! ```
 //!
-//! Invariant: the active consumer stops judging records [`VALID_FOR`] after it *sent* its newest turn. Another consumer
-//! takes over only [`TAKEN_OVER_AFTER`] after it *saw* that turn. So the first consumer stops before the second one
-//! begins, because `VALID_FOR < TAKEN_OVER_AFTER` and a process's clock keeps running while the process is suspended.
-//! The consumer checks the clock before it judges a record. The guarantee does not hold if the process is suspended in
-//! the few microseconds between that check and the write of its state file.
+//! Invariant: the active consumer judges records for at most [`VALID_FOR`] after it *sent* its newest turn. Before
+//! another consumer takes over, it waits [`TAKEN_OVER_AFTER`] from the moment when it *saw* that turn. So the first
+//! consumer stops before the second one begins, because `VALID_FOR < TAKEN_OVER_AFTER` and a process's clock keeps
+//! running while the process is suspended. The consumer checks the clock before it judges a record. The guarantee does
+//! not hold if the process is suspended in the few microseconds between that check and the write of its state file.
 //!
 //! Invariant: sequence numbers only grow, and the sequence number of a turn is at most one higher than the offset of
 //! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
@@ -241,8 +241,9 @@ impl Lease {
     async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
         let partitions = client.cluster().await?.partitions;
         let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // Use the start offset of the partition that holds the lease records (`own`). Another partition's offset could
-        // give a far higher sequence number, and the broker would then refuse later, lower numbers as too old.
+        // Use the start offset of the partition that holds the lease records (`own`). Another partition's start offset
+        // could be far higher. After a sequence number that high, the broker would refuse records with lower numbers as
+        // too old.
         let own = Partitioner::new(count).route(self.topic.as_bytes());
         let own = partitions.iter().find(|partition| partition.id == own);
         Ok(own.map_or(0, |partition| partition.start.0) + 1)

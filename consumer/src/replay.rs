@@ -174,8 +174,8 @@ mod tests {
             let memory = format!(r#"{{"ts":{ts},"value":60,"unit":"percent"}}"#);
             play("metrics/docker/p/web/memory", &memory);
         }
-        // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. Its next sample ends
-        // that alert. It then reports that the container `web` was removed.
+        // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. The next sample ends
+        // that alert. The producer then reports that the container `web` was removed.
         let ts = t0 + 305_000;
         play("metrics/docker/p/cpu", &format!(r#"{{"ts":{ts},"value":1}}"#));
         play("info/docker/p/web", &format!(r#"{{"ts":{ts},"value":0}}"#));

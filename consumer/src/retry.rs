@@ -1,10 +1,10 @@
 //! Sends messages from the command line: `aklight alerts retry` sends dead letters (messages that could not be
 //! delivered) again, `aklight alerts test` sends a test message through the channels.
 //!
-//! A delivery service may have accepted a message although the request timed out. So if the service supports
-//! look-ups, the command checks whether the service already has a message before sending it again. Messages that are
-//! out of date are not sent. Otherwise people would be notified of an alert that ended long ago, and never of its
-//! end.
+//! A delivery service may have accepted a message although the request timed out. So if the service supports look-ups,
+//! the command checks whether the service already has a message before sending it again. Messages that are out of date
+//! are not sent. Otherwise people could be told that an alert fires although it ended long ago, and no message about
+//! its end would follow.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -140,8 +140,9 @@ async fn send(
 }
 
 /// Removes outdated alerts from the undelivered messages `letters`, and returns the messages that still contain an
-/// alert. Each alert is compared with the state file of the consumer that created the message. The alert is outdated if
-/// its state (firing or resolved) has changed. If that consumer has no state file, the message is returned unchanged.
+/// alert. An alert is outdated if its state (firing or resolved) in the message differs from its current state. The
+/// current state comes from the state file of the consumer that created the message. If there is no such file, the
+/// message is returned unchanged.
 fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     let mut memories: BTreeMap<String, Option<Memory>> = BTreeMap::new();
     let mut left = Vec::new();

@@ -50,9 +50,8 @@ const TICK: Duration = Duration::from_millis(500);
 /// because each one also sends an acknowledgement to the brokers. The price is that up to five seconds of records are
 /// processed again after a crash.
 const TICKS_PER_WRITE: u32 = 10;
-/// The maximum number of waiting records that are processed before a new alert is written to the state
-/// file. Alerts that these records cause can then share the same write. Processing this many records
-/// takes about a millisecond.
+/// Before a new alert is written to the state file, up to this many waiting records are processed. If they cause
+/// further alerts, one write stores all of them. Processing this many records takes about a millisecond.
 const BATCH_MAX: usize = 256;
 /// How long the shutdown waits for outstanding replies from delivery services and the broker.
 const ANSWERS_GRACE: Duration = Duration::from_secs(2);
@@ -296,8 +295,9 @@ impl Shell {
     }
 
     /// Prepares to read the records that were stored while this consumer was not connected. `positions` are the offsets
-    /// at which the broker will resume delivery. If the consumer is already past such an offset, either an
-    /// acknowledgement did not reach the broker, or the broker's log was replaced.
+    /// at which the broker will resume delivery. The consumer may already have processed records beyond such an offset.
+    /// If an acknowledgement did not reach the broker, it is sent again. If the broker's log was replaced by a shorter
+    /// one, the consumer starts again at the broker's offset.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let ends = self.ends().await;
         self.engine.read_backlog(&ends);

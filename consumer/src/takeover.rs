@@ -16,8 +16,8 @@ pub(crate) enum TakeoverError {
     Pattern(#[from] PatternError),
 }
 
-/// The pattern of the containers' `state` topics. A container's label can define an alert that fires when the
-/// container's `state` topic receives no samples. To check such alerts, a consumer that takes over from another one
+/// The pattern of the containers' `state` topics. A label on a container can define an alert that fires when samples
+/// stop arriving in that container's `state` topic. To check such alerts, a consumer that takes over from another one
 /// reads the newest record of each `state` topic.
 const STATES: &str = "metrics/docker/+/+/state";
 

@@ -385,9 +385,9 @@ fn message(topic: &str, payload: &str) -> Message {
     }
 }
 
-/// A consumer's machine fails, and some of the monitored producers fail at the same time. A second
-/// consumer with the same id takes over. It reports that these producers are silent, although it
-/// never received a sample from them.
+/// A consumer's machine fails, and some of the monitored producers fail at the same time. A second consumer with the
+/// same id takes over. It must report that these producers are silent, although only the first consumer ever received
+/// samples from them.
 #[test]
 fn who_takes_over_misses_what_the_other_one_had_heard_of() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -500,8 +500,8 @@ fn who_takes_over_tells_what_was_never_said_to_be_sent() {
     first.engine.commit(NOW_MS + 5_000);
     let lost = first.rung();
     let (telephone, mail) = (&lost[0].notice, &lost[1].notice);
-    // Only the e-mail about the two alerts is marked as sent, so the next consumer must repeat the WhatsApp message but
-    // not the e-mail. Then the first alert ends.
+    // The two alerts have caused an e-mail and a WhatsApp message. Mark only the e-mail as sent, and then end the first
+    // alert. The consumer that takes over must repeat the WhatsApp message but not the e-mail.
     first.engine.on_event(Event::Delivered { id: mail.id, arrived: false }, NOW_MS);
     first.sample_at(CPU, 2, NOW_MS + 6_000, 10.0);
     first.engine.commit(NOW_MS + 6_000);
@@ -621,8 +621,9 @@ fn who_comes_back_tells_nothing_that_another_told() {
     back.engine.begin(NOW_MS + 60_000);
     back.engine.commit(NOW_MS + 60_000);
     assert_eq!(back.rung().len(), 0);
-    // `back` is the first consumer after its restart. Its state file still holds records for the broker. It sends them
-    // under their old sequence numbers, but with the current status of each alert and e-mail.
+    // `back` is the first consumer after its restart. Its state file still holds records that are queued for the
+    // broker. `back` sends these records under their old sequence numbers, but updates them to the current status of
+    // each alert and e-mail.
     assert_eq!(back.recorded(""), ["sent", "ok", "failed", "ok"]);
 }
 
@@ -1348,9 +1349,9 @@ notify = ["email"]
 fallback = ["whatsapp"]
 "#;
 
-/// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel
-/// reports it only once, even if the failing channel has several recipients. It makes no difference
-/// whether the delayed messages are delivered later.
+/// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel reports it only
+/// once, even if the failing channel has several recipients. There is no second report when the failing channel later
+/// delivers its messages or gives them up.
 #[test]
 fn a_channel_that_is_held_up_falls_back_once_and_is_tried_on() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1468,9 +1469,9 @@ fn by_telephone(rung: &[Order]) -> Vec<Kind> {
     telephone.flat_map(|order| order.notice.alerts()).map(|alert| alert.kind).collect()
 }
 
-/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. The alert is then muted, ends
-/// and fires again, and nobody is notified. After the mute is removed, the alert ends again. The fallback channel must
-/// report this end.
+/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then mutes the alert.
+/// During the mute, it ends and fires again without any message. After the mute is removed, the alert ends a second
+/// time. The fallback channel must report this end.
 #[test]
 fn who_was_told_instead_is_told_the_end_that_is_told_at_all() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -1817,8 +1818,8 @@ fn a_message_tells_how_things_stand_when_it_is_sent() {
     }
 }
 
-/// A reminder is not added to a message about the same alert that is still waiting to be sent. This holds whether the
-/// message says that the alert fired or that it ended.
+/// If a message about an alert is still waiting to be sent, a reminder of that alert is not added to the message. This
+/// holds whether the message says that the alert fired or that it ended.
 #[test]
 fn a_reminder_is_no_second_alert_in_a_message() {
     let folder = tempfile::tempdir().expect("a folder");

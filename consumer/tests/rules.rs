@@ -157,8 +157,8 @@ fn a_load_that_dips_is_a_load_where_the_mean_counts() {
     story("fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"", &script);
 }
 
-/// A failure happens every hour, and there is no problem in between. The first failure, its end and
-/// the second failure are reported. The later failures count as the same alert.
+/// A failure happens every hour, and there is no problem in between. The first failure, its end and the second failure
+/// are reported. The second alert then stays firing between the later failures, so they cause no more messages.
 #[test]
 fn what_fails_every_hour_is_not_told_every_hour() {
     let mut told = Vec::new();
@@ -171,9 +171,9 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // An alert that fires again soon is deliberately harder to end: it needs twice the time between the two alerts
-    // without a failure. Here, that is 2 * 58 = 116 minutes. The last failure is over at minute 601, so the alert ends
-    // at minute 717.
+    // An alert that fires again soon is deliberately harder to end. The pause between the two alerts is 58 minutes, so
+    // the second alert ends only after twice that time (116 minutes) has passed without a failure. The last failure is
+    // over at minute 601, so the alert ends at minute 717.
     let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
     assert_eq!(told, expect);
 }

@@ -122,12 +122,13 @@ fn a_working_day_tells_exactly_what_needs_somebody() {
             }
         }
     }
-    // The simulated day includes a backup, an upgrade and a deployment. These must cause no messages.
+    // The simulated day includes a backup, an upgrade and a deployment. These three are normal work, so none of the
+    // expected messages below is about them.
     assert_eq!(
         told,
         [
-            // This container fails every hour. From the second failure on, the alert stays firing,
-            // so no more messages are sent.
+            // This container fails every hour. After the second failure, the rule waits longer than an hour before it
+            // ends the alert. So the alert stays firing, and no more messages are sent.
             "00:30 fired container-failed crashing/state",
             "00:31 over container-failed crashing/state",
             "01:30 fired container-failed crashing/state",

@@ -1,8 +1,8 @@
 //! A compressed segment: the segment's bytes in lz4 blocks, in a file of the same name.
 //!
-//! A sealed segment may be compressed (see `compress`) if none of its entries will be truncated. Its readers get a
-//! [`DiskFile`] that shows every batch at its original position. So positions, the index file and reports of damage
-//! stay valid. This is the file's format; all numbers are little-endian:
+//! A sealed segment may be compressed (see `compress`) once Raft can no longer truncate any of its entries. Its readers
+//! get a [`DiskFile`] that shows every batch at its original position. So positions, the index file and reports of
+//! damage stay valid. This is the file's format; all numbers are little-endian:
 //!
 //! ```text
 //! at            size

@@ -77,7 +77,7 @@ pub(crate) struct Summary {
     /// The approximate time of the first record; 0 if there is none.
     pub begins_us: u64,
     /// The time from the first record to the last record. Each gap between two records counts as at most
-    /// [`PAUSE_US_MAX`].
+    /// [`PAUSE_US_MAX`], because a longer gap may come from a wrong clock.
     pub lasted_us: u64,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! An append checks its batches, assigns their offsets and positions, makes them readable in memory (the tail), and
 //! queues them for the writer. The append holds one lock (`submit`) during all these steps. So operations enter the
-//! queue in the order in which they changed the state. They are answered in that order too, except those that wait
-//! for a sync in the background. Reading does not take this lock: see `read`.
+//! queue in the order in which they changed the state. They are answered in that order too, except those that wait for
+//! a sync in the background. Reading does not take this lock: see `read`.
 //!
 //! ```text
 //! Log ─(clones)─ Inner ── submit ── queue ──▶ writer, run by a thread or by the owner
@@ -326,9 +326,9 @@ impl Log {
         self.inner.shared.read_indexes(from, to, bytes_max)
     }
 
-    /// Reads only the part of a large batch that holds the offset `at`, for callers that need just a few records.
-    /// Returns `None` if there is no such part, or if it extends beyond the offset `to` or cannot be read. The caller
-    /// then reads the whole batch.
+    /// Reads one part of a large batch: the part that holds the offset `at`. Meant for callers that need just a few
+    /// records. Returns `None` if there is no such part, or if it extends beyond the offset `to` or cannot be read. The
+    /// caller then reads the whole batch.
     #[must_use]
     pub fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         self.inner.shared.read_part(at, to)
@@ -349,8 +349,8 @@ impl Log {
     }
 
     /// Returns the offset of the first record between `from` and `to` with a wanted topic, or `to` if there is none.
-    /// The result may be too low, because only the indexes are searched. A damaged range counts as a match, so that the
-    /// reader notices it.
+    /// Only the indexes are searched, so the result may lie before that record. A damaged range counts as a match, so
+    /// that the reader notices it.
     pub fn next_with_topics(
         &self,
         from: Offset,

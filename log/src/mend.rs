@@ -96,8 +96,8 @@ pub enum MendError {
     /// The caller supplied entries for a repair, but these entries are not missing from the log.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
-    /// The repair uses entries from another replica, and the first of them already differs from this log's entry.
-    /// Earlier entries are needed to find where the two logs diverge.
+    /// The first of the entries that another replica supplied for the repair differs from this log's entry at the same
+    /// index. Earlier entries are needed to find where the two logs diverge.
     #[error("entry {0} differs from the entry in the log: give the entries before it too")]
     Differs(RaftIndex),
     /// The given entries leave a part of a hole open, or extend past its end.
@@ -138,14 +138,14 @@ pub enum MendError {
 
 /// Fills holes (ranges of missing entries) of a closed log with committed entries from another broker's copy.
 ///
-/// Each element of `runs` is a list of consecutive entries that fills one hole. It must also contain the entry on each
-/// side of the hole, so that the two copies can be compared. Further entries before the hole are allowed. The entry
-/// before the hole is optional if there is none or its index is below `committed`. The entry after the hole is optional
-/// if it is not committed.
+/// Each element of `runs` is a list of consecutive entries that fills one hole. To let the two copies be compared, the
+/// list must also contain the entries next to the hole. The entry before the hole is required, unless there is none or
+/// its index is below `committed`. Further entries may precede it. The entry after the hole is required only if it is
+/// committed.
 ///
-/// If `runs` is empty, the whole log is read and its holes are reported. No entry before `committed` is ever removed.
-/// The lists are used in order, until one does not fill its hole or match the entries around it. If that is the first
-/// list, the call fails.
+/// The lists are used in order. The repair stops at a list that does not fill its hole or does not match the entries
+/// around it. If this happens at the first list, the call fails. No entry before `committed` is ever removed. If `runs`
+/// is empty, the whole log is still read and its holes are reported.
 ///
 /// # Errors
 /// When the log is open, cannot be read or written, or when the entries do not fit.
@@ -199,8 +199,8 @@ pub fn mend(
     Ok(report)
 }
 
-/// Records in the file `committed` that `end` is the last acknowledged entry. When the log is next opened, it is
-/// compared with that file to detect entries missing at the end.
+/// Records in the file `committed` that `end` is the last acknowledged entry. The next open compares the log's last
+/// entry with this value, to detect whether entries are missing at the end.
 fn note_end(dir: &Path, found: Recovered, end: Point) -> Result<(), MendError> {
     let Recovered { mut hint_slots, mut hint, .. } = found;
     hint.acknowledged = Some(end);

@@ -47,8 +47,8 @@ impl Default for LogOptions {
             // small enough that an idle log wastes little space.
             preallocate_bytes: 4 << 20,
             fsync: Fsync::Always,
-            // The writer takes at most a few hundred operations at once. A queue for twice as many keeps the writer
-            // busy.
+            // The writer is expected to take up to a few hundred operations at once. The queue holds about twice as
+            // many, so that the next operations are ready when the writer finishes.
             queue_ops_max: 1024,
             // The cache is large enough for the batches of the last few writes, so readers at the end of the log find
             // them in memory. Readers that are further behind read from the system's page cache.

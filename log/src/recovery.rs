@@ -171,9 +171,9 @@ impl Recovery<'_> {
         Next { index, offset: name.offset }
     }
 
-    /// Whether acknowledged entries may have been lost, so that the file `committed` is needed as evidence. That file
-    /// names the last acknowledged entry. A loss is possible if the segments end before that entry, or if the last
-    /// segment is damaged. Only that file shows whether the damaged bytes had been durable.
+    /// Whether acknowledged entries may have been lost. This is so if the segments end before the last acknowledged
+    /// entry, or if the last segment is damaged. In both cases the file `committed` is needed as evidence, because only
+    /// that file records how far the log was acknowledged.
     fn needs_note(&self, found: &[Loaded]) -> bool {
         if found.last().is_some_and(|tail| !tail.damages.is_empty()) {
             return true;

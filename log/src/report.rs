@@ -91,8 +91,8 @@ pub struct TornTail {
 /// Acknowledged entries that are missing at the end of the log.
 ///
 /// Until the entries are restored ([`mend`](crate::mend)), the broker must stay out of elections, because it could
-/// become leader without them. As a safeguard, the log still reports `upto_index` as its last entry, so the broker
-/// never votes for a candidate whose log is less up to date.
+/// become leader without them. As a second safeguard, the log still reports `upto_index` as its last entry. So even if
+/// the broker does vote, it rejects a candidate that lacks the lost entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostEnd {
     /// The first entry that is missing.

@@ -96,8 +96,8 @@ impl<'a> Cursor<'a> {
         self.vouched
     }
 
-    /// Continues at another position, for example after damage. The buffer is discarded, because its bytes may be the
-    /// damaged ones, or may have been read before the batch was written.
+    /// Continues at another position, for example after damage. The buffer is discarded, because it may hold the
+    /// damaged bytes, or may have been filled before the batch at `position` was written.
     pub(crate) fn jump(&mut self, position: u64, next: Next) {
         self.buffer = Bytes::new();
         self.position = position;
@@ -248,9 +248,9 @@ pub(crate) fn next_good(rest: &[u8], from: usize, next: Next) -> Option<Found> {
     memchr::memmem::find_iter(searched, &MAGIC).find_map(|at| good_at(rest, from + at, from, next))
 }
 
-/// Returns whether the damaged bytes at the start of `rest` had once been synced. The header of each later batch says
-/// how many of the preceding bytes were unsynced when the batch was written. Damage that lies further back had been
-/// synced.
+/// Returns whether the damaged bytes at the start of `rest` are known to have been synced. The header of each later
+/// batch says how many bytes before that batch were still unsynced when it was written. If the damage begins before
+/// those unsynced bytes, it is in data that was already synced.
 pub(crate) fn is_vouched_for(rest: &[u8], mut next: Next) -> bool {
     let mut from = 0;
     while let Some(found) = next_good(rest, from, next) {

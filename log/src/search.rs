@@ -19,7 +19,7 @@ use crate::state::Shared;
 pub type TopicCounts = BTreeMap<String, u64>;
 
 /// A range of the log within which timestamps never decrease. A log begins with one such range. A new range begins
-/// whenever the timestamps go back. They do so after a clock was found to be ahead.
+/// whenever the timestamps jump back, which happens when a clock that ran ahead is corrected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// The first offset of the range. The range ends where the next one begins.
@@ -34,8 +34,8 @@ const COUNT_BYTES: usize = 1 << 20;
 
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
 /// the current segment contain a wanted topic. For a single topic, the index has this list ready. For several topics,
-/// the list is expensive to build and helps only if blocks can be skipped, so it is not built until a block fails to
-/// match.
+/// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
+/// first meets a block without a wanted topic.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
     wanted: &'a (dyn Fn(&str) -> bool + Sync),
@@ -128,8 +128,8 @@ impl Shared {
             }
             let at = from.max(segment.base_offset);
             if let Inside::Open(index) = &*segment.inside.read() {
-                // If nothing is found in the open segment, return the offset at which its index ends. Later batches are
-                // not written or indexed yet, so they may still match.
+                // If nothing is found in the open segment, return the offset at which its index ends. The batches after
+                // that offset are not written or indexed yet. They may match, so the search must not skip them.
                 let found = ask(&segment, index, at).unwrap_or(index.summary().end_offset);
                 return found.max(at).min(to.max(from));
             }

@@ -371,8 +371,8 @@ impl<'a> Entries<'a> {
             return;
         }
         let expected = match (self.next, self.last) {
-            // A log that was never purged must begin at offset 0. It may begin at any Raft index, but only if this file
-            // has the name of a log's first segment. Otherwise index 0 is expected.
+            // A log that was never purged must begin at offset 0. If this file is named as a log's first segment, any
+            // Raft index is accepted as the first. If it has another name, the first index must be 0.
             (None, None) if self.found.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
                 let is_begin = name == Some(SegmentName::BEGIN);

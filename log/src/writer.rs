@@ -69,8 +69,8 @@ pub(crate) struct Writer {
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
     /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
-    /// are written again before the first sync. An outdated value is harmless, because the bytes are read from the file
-    /// and written back unchanged.
+    /// are written again before the first sync. It does no harm if this number is out of date by then, because the
+    /// bytes are read from the file and written back unchanged.
     pub found: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
@@ -352,7 +352,8 @@ impl Writer {
         let Some(file) = self.open.file() else { return };
         match file.preallocate(self.allocated, more) {
             Ok(()) => self.allocated = wanted,
-            // The disk is nearly full, but the batches may still fit.
+            // The disk is too full to reserve space in advance. The error is ignored, because the batches themselves
+            // may still fit.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
             Err(error) => {
                 tracing::info!(dir = %self.shared.dir.display(), %error,

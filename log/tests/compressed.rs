@@ -196,8 +196,8 @@ fn damage_costs_its_block_at_most_and_is_told() {
         lost_most = lost_most.max(lost);
         log.close();
     }
-    // A damaged block of 16 KiB loses at most the batches that overlap it. A batch takes about 250 bytes,
-    // and the block's first batch may begin in the previous block.
+    // If a block of 16 KiB is damaged, only the batches that overlap the block may be lost. A batch takes about 250
+    // bytes, and the block's first batch may begin in the previous block.
     assert!(lost_most > 0 && lost_most <= 16_384 / 250 + 2, "{lost_most}");
 }
 

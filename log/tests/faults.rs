@@ -453,9 +453,9 @@ fn an_empty_log_behind_a_purge_survives_a_torn_first_write() {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
-        // The test makes the next purge fail halfway: it writes the file `purged`, which names the last purged entry,
-        // but does not create the segment that follows this entry. A log that is opened in this state must survive a
-        // torn write too.
+        // The test makes the next purge fail halfway. The purge records the last purged entry in the file `purged`, but
+        // does not create the segment that follows this entry. The log is then reopened, and must survive a crash in
+        // the middle of a write.
         disk.fail("sync", FIRST_BEHIND_5, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
         let killed = disk.kill();
@@ -561,8 +561,9 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
             let read = read_good(&log);
             assert!(read.len() == new.len() && read[0].header.base_offset == Offset(end_offset));
         } else {
-            // A refused append is correct only if the purge lowers the end offset. Such a purge truncates the log
-            // first, which failed here, and the log refuses writes after any failed truncation.
+            // The log may refuse the append only in the case `end_offset == 4`, which is below the log's old end
+            // offset. In that case the purge must first truncate the log. The injected fault makes the truncation fail,
+            // and after a failed truncation the log refuses all writes.
             assert_eq!(end_offset, 4);
             log.close();
             assert!(open(&disk, small_segments()).1.is_clean());

@@ -364,8 +364,8 @@ fn nothing_is_vouched_for_that_came_during_a_sync() {
     assert_eq!(vouched(&disk, &log, next as usize - 1), first);
 }
 
-/// A pause between a sync and the next append, in microseconds. Without a pause, the log expects
-/// more appends, and lets its writer thread sync them together.
+/// How long the tests pause between a sync and the next append, in microseconds. Without a pause, the log would expect
+/// more appends. It would then leave the sync to its writer thread, which syncs several appends together.
 const PAUSE_US: u64 = 100;
 
 #[test]

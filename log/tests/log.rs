@@ -353,9 +353,9 @@ fn who_searches_while_the_log_grows_finds_what_came_since() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
-    // A search caches what it knows about one segment. `afar` begins at the start of the log each time, and `near`
-    // begins close to the end, where the segment is still growing. Both must give the same results as a search without
-    // a cache.
+    // A search caches what it knows about one segment. The test reuses two searches while the log grows: `afar` always
+    // begins at the start of the log, and `near` begins close to the end. Both must give the same results as a search
+    // without a cache.
     let (mut afar, mut near) = (log.topic_search(&rare), log.topic_search(&rare));
     for index in 0..300 {
         let topic = if index % 70 == 40 { "rare/a" } else { "usual/b" };
@@ -465,8 +465,8 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     log.close();
     let (log, _) = open(&disk, small());
     assert_eq!(log.expired(&hour), None);
-    // Records must still expire after these jumps of the clock. The log measures time by the timestamps of new records,
-    // so 70 minutes of appends make the first records more than an hour old.
+    // The clock has jumped back and forth above. Records must still expire when time really passes. The log measures
+    // time by the timestamps of new records, so 70 minutes of appends make the first records more than an hour old.
     for minute in 0..70 {
         wave(&log, NOW_US + minute * 60 * 1_000_000);
     }
@@ -527,8 +527,8 @@ fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_wh
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
     append(&log, vec![records(0, 1, 2, 10), records(1, 1, 2, 900)]).expect("written");
-    // The test makes the next sync fail. As on Linux, a later sync then makes the two batches durable only if they are
-    // written again. The reopened log must do so, or the power loss below would lose them.
+    // The test makes the next sync fail. As on Linux, a later sync skips the data of a failed sync. So the reopened log
+    // must write the two batches again, or the power loss below would lose them.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(log.save_checkpoint(RaftIndex(1), Vec::new()).is_err());
     let disk = disk.kill();

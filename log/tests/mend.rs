@@ -285,9 +285,9 @@ fn the_proof_that_an_end_is_lost_outlives_a_loss_of_power() {
     let [.., before, last] = &paths[..] else { panic!("too few: {paths:?}") };
     let (mut olds, mut all) = (0, 0);
     for (path, left) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
-        // The file `committed` names the last acknowledged entry, and so proves that the end of the log was lost. Kill
-        // the process before this file is synced. `Log::open` must then sync it, so that the proof survives a power
-        // loss.
+        // Kill the process and cut off the end of the log. The only proof of this loss is the file `committed`, which
+        // names the last acknowledged entry and is not synced yet. `Log::open` must sync it, so that the proof survives
+        // a power loss.
         let start = disk.kill();
         start.cut(path, left);
         if path == before {
@@ -417,8 +417,9 @@ fn an_end_that_a_later_leader_replaced_is_mended_with_what_took_its_place() {
     disk.cut(&paths[paths.len() - 2], 280);
     let lost = lacks(&disk).lost_end.expect("lost");
     let from = lost.from_index.0;
-    // The repair is given all lost entries except the last, and no entry of a later term. It must fail,
-    // because the repaired log would end before the last acknowledged entry.
+    // The repair is given all lost entries except the last. It must fail, because the repaired log would end before the
+    // last acknowledged entry. That is allowed only if an entry of a later term shows that a new leader replaced the
+    // end of the log.
     let all = run_for(&lacks(&disk).left[0], &healthy);
     let short = mend_with(&disk, &[all[..all.len() - 1].to_vec()]);
     assert!(matches!(short, Err(MendError::FallsShort { lost: l, .. }) if l == lost), "{short:?}");

@@ -219,8 +219,9 @@ impl World {
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
-                    // In half of the cases, the purge simulates a snapshot that replaces the log's remaining entries,
-                    // as if they were never committed. So remove them from the expected state (`after`).
+                    // Half of the cases simulate a follower whose remaining entries are uncommitted and conflict with
+                    // the leader's snapshot. Raft discards such entries, so they are removed from the expected state
+                    // (`after`).
                     after.entries.truncate(model.purged);
                 }
                 after.entries.extend((after.entries.len()..=upto).map(stood_for));
@@ -284,7 +285,8 @@ impl World {
         let after = self.step(step, model);
         let goes_on = after.purged == before.purged && after.entries.starts_with(&before.entries);
         // All entries count as durable after a step that removes entries (`!goes_on`) or reopens the log (`syncs`).
-        // Removing entries syncs the log. Reopening syncs it if the last segment has to be truncated.
+        // Removing entries syncs the log, and so does closing it. After a power loss, all remaining entries are on the
+        // disk.
         let syncs = matches!(
             step,
             Step::Reopen | Step::Crash(_) | Step::Lose(_) | Step::AppendAndCrash(..)

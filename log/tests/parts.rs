@@ -195,8 +195,8 @@ fn a_part_that_is_damaged_is_no_answer_and_its_batch_tells() {
         }
     }
     assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");
-    // Reading the whole batch reveals the damage to the log. From then on, the log must refuse even the intact parts of
-    // this batch.
+    // When the whole batch is read, the log notices that the batch is damaged. From then on, the log must refuse to
+    // read even the intact parts of this batch.
     assert!(log.read_offsets(Offset(3), end, 1).is_err());
     assert!((3..1203).all(|at| log.read_part(Offset(at), end).is_none()));
     assert!(log.read_part(Offset(1203), end).is_some());

@@ -255,8 +255,8 @@ mod tests {
         let place = folder.path().join("spool");
         let mut backlog = on(&place);
         backlog.push(record(1));
-        // The test simulates a failing disk by moving the folder away, so that no file can be created. It first takes a
-        // sample, because that closes the current file and makes the next sample need a new one.
+        // The test simulates a failing disk by moving the folder away, so that no file can be created. It first removes
+        // a sample from the backlog. This closes the current file, so the next sample needs a new file.
         assert_eq!(backlog.take_oldest().map(|taken| taken.record.sequence), Some(1));
         std::fs::rename(&place, folder.path().join("away")).expect("moved");
         backlog.push(record(2));

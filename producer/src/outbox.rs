@@ -37,8 +37,9 @@ use crate::spool::SEGMENT_SPAN_MAX;
 
 /// How far a sample's sequence number may be ahead of the oldest unanswered sample. Samples that are further ahead are
 /// marked as late and wait. The limit is needed because a broker detects duplicates only among the last
-/// `SEQUENCE_WINDOW` numbers. About half of that window is left for samples that are resent from disk after a restart
-/// ([`SEGMENT_SPAN_MAX`]). The value is enough to send one measurement of 400 containers at once (about a megabyte).
+/// `SEQUENCE_WINDOW` numbers. This limit takes about half of that window. The other half ([`SEGMENT_SPAN_MAX`]) is for
+/// samples that are resent from disk after a restart. The limit is high enough to send one measurement of 400
+/// containers at once (about a megabyte).
 pub const IN_FLIGHT_SPAN_MAX: u64 = 4000;
 
 const _: () = assert!(SEGMENT_SPAN_MAX + IN_FLIGHT_SPAN_MAX <= SEQUENCE_WINDOW);

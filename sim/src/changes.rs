@@ -62,11 +62,11 @@ impl Changes {
     }
 
     /// Asks one of the brokers to make a change to the cluster. `frail` is the broker, if any, whose disk the
-    /// simulation damages. No second disk may then lose its records, so no other broker is replaced, and the cluster
-    /// keeps at least three brokers.
+    /// simulation damages. If `frail` is set, no second disk may lose its records. In that case only `frail` can be
+    /// replaced, and a broker is removed only if at least three remain.
     pub fn ask(&mut self, change: Change, frail: Option<u64>, hosts: &mut [Host]) {
-        // Changes run one after another, as a careful operator would make them. Moving a leader is harmless at any
-        // time.
+        // Changes run one after another, as a careful operator would make them. The exception is moving a leader, which
+        // is harmless at any time.
         if change != Change::Move && self.is_pending() {
             return;
         }
@@ -163,7 +163,8 @@ impl Changes {
             hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
         let is_removed = |host: &Host| removed.contains(&host.id);
         let has_ended = |host: &Host| is_removed(host) && !host.is_up();
-        // The views are built only when they are needed. In every tick they took a fifth of the time of a seed.
+        // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
+        // fifth of the simulation's running time.
         if hosts.iter().any(has_ended) {
             let views: Vec<_> = hosts.iter().filter_map(Host::cluster).collect();
             hosts.retain(|host| !has_ended(host) || is_needed(host.id, &views));
@@ -181,8 +182,8 @@ impl Changes {
     }
 }
 
-/// Whether a broker may still be a voter of a group (a partition or the metadata). Returns false only if some broker
-/// knows the leaders of all groups and reports that the broker `id` is not a voter of any of them.
+/// Whether the broker `id` may still be a voter in any Raft group (a partition or the metadata). Returns false only if
+/// one of the `views` knows the leader of every group, and lists `id` as a voter in no group.
 fn is_needed(id: u64, views: &[ClusterView]) -> bool {
     let goes_on = |view: &ClusterView| {
         view.groups.iter().all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))

@@ -120,8 +120,8 @@ pub struct Host {
     /// The last reason why the broker failed to start, if it ever did.
     pub refusal: Option<String>,
     /// Whether the machine lost power and its broker has not served clients since. In this state, the broker may not
-    /// notice if a log loses its last entries. It detects such a loss with the file `committed`, which may be out of
-    /// date after a power loss.
+    /// notice if a log loses its last entries. The reason is that the broker relies on the file `committed` to detect
+    /// such a loss, and that file may be out of date after a power loss.
     pub has_old_notes: bool,
     /// The number of crashes so far. It makes the random effects of each crash different.
     crashes: u64,

@@ -357,8 +357,8 @@ impl Nemesis {
 
     fn damage(&mut self, hosts: &mut [Host], now_us: u64) {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.unlucky) else { return };
-        // Do not damage the disk of a machine that has just lost power (`has_old_notes`). A broker is not guaranteed to
-        // survive a power loss and disk damage together.
+        // Do not damage the disk of a machine that has just lost power (`has_old_notes`). Its file `committed` may be
+        // out of date, and the broker needs that file to notice that its log has lost its last entries.
         if host.is_scrapped || host.has_old_notes {
             return;
         }

@@ -14,8 +14,9 @@ use aklight_store::transport::Kind;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Plants {
     /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
-    /// before they are synced. The bug also affects the file `committed`, which names the last acknowledged entry.
-    /// Otherwise that file would reveal the lost records after a crash, and the broker would not continue.
+    /// before they are synced. The bug deliberately also affects the file `committed`, which names the last
+    /// acknowledged entry. If that file were up to date after a crash, the broker would notice that records are lost,
+    /// and would not continue.
     pub early_sync: bool,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
     pub forgotten_vote: bool,

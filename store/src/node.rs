@@ -448,10 +448,10 @@ impl Foundation<'_> {
     }
 }
 
-/// Decides whether this broker creates or joins the Raft group of a partition for which it has no entries. It joins if
-/// it was added to an existing cluster, or if it began alone and the cluster has grown since. Otherwise it creates the
-/// group with the same members as the metadata's group. The first member becomes the leader, so the member list is
-/// rotated for each partition to spread the leaders over the brokers.
+/// Decides whether this broker creates or joins a partition's Raft group, when its log of that partition is empty. The
+/// broker joins the group if the broker was added to an existing cluster, or if it began as the only broker and the
+/// cluster has grown since. Otherwise it creates the group, with the same members as the metadata's group. The first
+/// member becomes the leader, so the member list is rotated for each partition to spread the leaders over the brokers.
 fn begin_partition(id: PartitionId, metadata: &Begin, voters: &[BrokerId]) -> Begin {
     match metadata {
         Begin::With(members)

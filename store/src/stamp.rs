@@ -113,8 +113,9 @@ impl Stamp {
         let mut all: Vec<_> = others.iter().copied().map(off).chain([own]).collect();
         all.sort_unstable();
         let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
-        // An even number of clocks has two middle values, and any time between them counts as the median. So in a
-        // cluster of two brokers, each broker keeps its own time.
+        // An even number of clocks has two middle values, and any time between them counts as the median. Of these
+        // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
+        // own time.
         let [lower, upper] = middle;
         let agreed = own.clamp(lower, upper);
         self.agreed_us.store(if others.is_empty() { ALONE } else { agreed }, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! Looks up the measured figures of a run. A figure is identified by its row in the report, its system and
-//! its name.
+//! Looks up the measured figures of a run. A figure is identified by its row in the report, the measured system (such
+//! as Redis), and the figure's name.
 
 use crate::plan::Outcome;
 use crate::rows::{Goal, Row, Target};

@@ -1,8 +1,8 @@
 //! Measures the cost of an agent, a program that measures the machine once a second.
 //!
-//! The agents run side by side from their first round to the last one, as they would in real use. Each round counts
-//! what an agent has used since its previous round. All agents are therefore measured over the same minutes, and the
-//! bench does not wait for each of them in turn.
+//! The agents run at the same time and are not restarted between the rounds of the benchmark, as in real use. Each
+//! round counts the resources that an agent has used since the previous round. All agents are therefore measured over
+//! the same minutes, and the bench does not wait for each of them in turn.
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 //!
 //! A server receives records at its highest rate, is killed at a random moment, and is started again on its folder.
 //! This is repeated a few times; the record numbers continue after each restart. Then all stored records are read back.
-//! Only the process dies and the page cache survives, so a server that acknowledges records before it syncs them must
-//! pass the same test.
+//! Even a server that acknowledges records before it syncs them must pass this test, because the page cache survives
+//! when only the process dies.
 //!
 //! ```text
 //! acknowledged ≤ found ≤ sent

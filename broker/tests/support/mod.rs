@@ -147,8 +147,9 @@ pub fn damage(path: &Path, text: &[u8]) {
 }
 
 fn place_of(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    // The search skips the megabytes of preallocated zeros at the end of a segment. In a debug build on a busy machine,
-    // searching them takes so long that a leader that the test has isolated would lose its leadership.
+    // The search skips the megabytes of preallocated zeros at the end of a segment. Searching them is slow in a debug
+    // build on a busy machine. If the test has isolated a leader, that leader would lose its leadership during the
+    // search.
     const ZEROS: [u8; 4096] = [0; 4096];
     let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
     bytes[..bytes.len() - empty * ZEROS.len()].windows(text.len()).position(|window| window == text)

@@ -134,9 +134,9 @@ impl<W: Write> Packing<'_, W> {
         File::open(&path).with_context(|| format!("{} cannot be read", path.display()))
     }
 
-    /// Adds the current contents of a file to the backup. The zeros at the end of the file are stored as zeros, even if
-    /// the broker overwrites them with new batches during the copy. Copying those batches could leave a gap: the backup
-    /// might get a later batch but miss an earlier one.
+    /// Adds the current contents of a file to the backup. A segment file may end with preallocated zeros, which the
+    /// broker may overwrite with new batches during the copy. The backup stores zeros there anyway. Otherwise it could
+    /// have a gap: it might get a later batch but miss an earlier one.
     fn add(&mut self, path: &Path, file: File) -> anyhow::Result<()> {
         let metadata = file.metadata()?;
         let mut header = Header::new_gnu();

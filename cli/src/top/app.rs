@@ -206,8 +206,8 @@ impl App {
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
                 self.say(format!("not {} {about}: {error}", deed.done()), true);
             }
-            // The failure is not shown to the user, because the header already shows that the connection is lost.
-            // These requests are repeated regularly anyway.
+            // The failure is not shown to the user, because the screen's header already shows that the connection is
+            // lost. No retry is needed either, because these requests are sent regularly anyway.
             BrokerAnswer::Failed(Ask::Cluster | Ask::Time, _) => {}
             BrokerAnswer::Failed(ask, error) => {
                 self.say(error, true);

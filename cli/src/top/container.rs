@@ -177,8 +177,8 @@ impl Usage {
         (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
     }
 
-    /// Returns how long the next sample may take to arrive. This is normally `usual_ms`. A source that measures rarely
-    /// gets longer: a few of its measuring intervals.
+    /// Returns how long the next sample may take to arrive. The result is `usual_ms` or a few measuring intervals of
+    /// the source, whichever is longer.
     pub fn patience_ms(&self, usual_ms: u64) -> u64 {
         usual_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }
@@ -408,8 +408,8 @@ impl Container {
         }
     }
 
-    /// Returns the newest value of a metric. Only the metrics in the map `numbers` are found, not those that have their
-    /// own field in this struct.
+    /// Returns the newest value of a metric. This looks only in the map `numbers`, so it returns `None` for a metric
+    /// that has its own field in this struct.
     pub fn number(&self, metric: Metric) -> Option<f64> {
         self.numbers.get(&metric)?.get().map(|(value, _)| *value)
     }

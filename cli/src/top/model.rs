@@ -1,13 +1,14 @@
 //! The state of all hosts, containers and alerts, built from records. Does no I/O. The caller passes in
 //! the current time by the broker's clock.
 //!
-//! The clocks of machines may be wrong. A live record was measured just now, unless its producer marks
-//! it as late. The difference between its timestamp and the current time is therefore the error of the
-//! machine's clock. All timestamps from that machine are corrected by this difference.
+//! The clocks of machines may be wrong. A record that arrives live is assumed to have been measured just now, unless
+//! its producer marks it as late. The difference between the record's timestamp and the current time is therefore the
+//! error of the machine's clock. All timestamps from that machine are corrected by this difference.
 //!
 //! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above the limit, the
-//! model drops the entries that were removed or have been silent for the longest time. Among the containers that are
-//! shown, ended ones are dropped first, because they may far outnumber the running ones.
+//! model first drops the entries that are no longer shown, such as removed containers. Next it drops ended containers,
+//! because they may far outnumber the running ones. Among equal candidates, it drops those that have been silent the
+//! longest.
 
 use std::collections::{BTreeMap, BTreeSet};
 

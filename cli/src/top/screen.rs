@@ -56,9 +56,9 @@ impl Screen {
         disable_raw_mode()?;
         enable_raw_mode()?;
         execute!(stdout(), EnterAlternateScreen, Clear(ClearType::All))?;
-        // A new `Terminal` is created, because it assumes an empty screen and so redraws everything.
-        // `Terminal::clear` cannot be used: it asks the terminal for the cursor's position, and the thread that
-        // reads keys would consume the reply.
+        // Creating a new `Terminal` forces a full redraw, because a new `Terminal` assumes an empty screen.
+        // `Terminal::clear` cannot be used: it asks the terminal for the cursor's position, and the thread that reads
+        // keys would consume the reply.
         let terminal = Terminal::new(CrosstermBackend::new(stdout()))?;
         self.terminal = Some(terminal);
         Ok(())

@@ -83,7 +83,8 @@ impl Layout {
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
         let count = match highest {
             // A cluster has an odd number of brokers. So if the last folder is, say, `broker2`, then `broker3` is
-            // missing. That broker is started anyway, because its error message tells the user what to do.
+            // missing. `broker3` is started without its data anyway, because it then reports an error that tells the
+            // user what to do.
             Some(highest) => {
                 let held = highest + usize::from(highest % 2 == 0);
                 refuse_other(&data, held, wanted)?;

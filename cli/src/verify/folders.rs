@@ -6,7 +6,8 @@
 //! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
 //! differences are not errors. An entry that is not known to be committed may still be replaced when its broker
 //! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If the
-//! missing entries were acknowledged, the first step has already reported their loss, when it read that log.
+//! missing entries were acknowledged, they are lost. The comparison need not report this, because the loss was already
+//! reported when that log was read.
 //!
 //! Nothing is written or locked, so the brokers may run during the check.
 
@@ -130,7 +131,8 @@ struct Held<'a> {
     is_committed: bool,
 }
 
-/// Returns two replicas whose entries at one index differ although they are required to be equal.
+/// Returns two replicas that have conflicting entries at the same index. Entries conflict if they differ although both
+/// are committed or both have the same term.
 fn conflict<'h>(here: &'h [Held<'h>]) -> Option<(&'h Held<'h>, &'h Held<'h>)> {
     here.iter().enumerate().find_map(|(n, one)| {
         let other = here[n + 1..].iter().find(|other| {

@@ -1,4 +1,4 @@
-//! Helpers for tests of running processes: free ports, waiting for lines, and child processes.
+//! Helpers for tests that run real processes. They find free ports, start child processes and wait for lines of output.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use std::fs;

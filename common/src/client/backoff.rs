@@ -1,9 +1,9 @@
 //! The waits between attempts to connect: exponential backoff with full jitter.
 //!
-//! The upper limit of a wait doubles with every failure in a row. The wait itself is a random time
-//! between zero and the limit, so that a thousand clients do not all reconnect at once after a broker
-//! restarts. This method is called full jitter. For its cost, it spreads the attempts better than the
-//! alternatives ("Exponential Backoff And Jitter", AWS Architecture Blog, 2015).
+//! The upper limit of a wait doubles with every failure in a row. The wait itself is a random time between zero and the
+//! limit, so that a thousand clients do not all reconnect at once after a broker restarts. This method is called full
+//! jitter. It spreads the attempts better than other kinds of backoff that cause a similar amount of work ("Exponential
+//! Backoff And Jitter", AWS Architecture Blog, 2015).
 
 use std::time::Duration;
 

@@ -47,10 +47,10 @@ pub(crate) const UNANSWERED_BYTES_MAX: usize = 64 << 20;
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// The client tries another broker if a record is still answered with `unavailable` this long after the first such
-/// answer. The limit is longer than an election (a second or two), because no other broker could help during an
-/// election either. If the broker takes its full five seconds for each answer, the client switches at the second
-/// answer.
+/// How long a broker may keep answering a record with `unavailable` before the client tries another broker. The time
+/// counts from the first such answer. It is longer than an election (a second or two), because during an election no
+/// other broker could store the record either. A broker may wait up to five seconds before it answers `unavailable`. If
+/// it waits that long each time, the client switches at the second answer.
 const STUCK_MS_MAX: u64 = 3_000;
 
 /// The error when no record can be added, because the unanswered records have reached their maximum number or total
@@ -329,8 +329,8 @@ impl Pipeline {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
-        // Only the first refused record is timed, because the broker refuses the other records too. `self.stuck` holds
-        // its sequence number and the time at which it was first refused.
+        // `self.stuck` holds the sequence number of the first refused record, and the time of its first refusal. Timing
+        // this one record is enough, because the broker refuses the others too.
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;

@@ -1,11 +1,11 @@
 //! Finds the offset of the first record since a given time, for clients of the line protocol.
 //!
 //! Records contain the time at which they were measured. Offsets are in the order of arrival, which is normally also
-//! the order of measurement. So a binary search finds the first record that was measured at or after a given time. A
-//! record that arrives after one that was measured later is called late. Each step of the search is a FETCH of a few
-//! records, and a million records take about twenty steps. A step decides by the majority of the records that it
-//! fetched, not by a single one. So one record that is late, or was measured with a wrong clock, does not mislead the
-//! search. Some records after the returned offset may be older than the given time.
+//! the order of measurement. So a binary search finds the first record that was measured at or after a given time. Each
+//! step of the search is a FETCH of a few records, and a million records take about twenty steps. A step decides by the
+//! majority of the records that it fetched. So the search is not misled by a single record that has a wrong time, or
+//! that is *late* (arrives after a more recent measurement). Some records after the returned offset may be older than
+//! the given time.
 //!
 //! Invariant, if no record is late: every matching record before `low` is older than the given time. Of the matching
 //! records from `high` on, at most the first few are older. Each step makes the range between `low` and `high` smaller.

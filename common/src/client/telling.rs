@@ -30,7 +30,7 @@ pub(crate) struct Telling {
     /// failure. There is at most one entry per broker.
     failed: Vec<(String, String)>,
     failures: usize,
-    /// Whether the client has logged a new connection. This flag is cleared when a broker serves a request.
+    /// Whether the client has written a log line about a new connection since a broker last served a request.
     change_told: bool,
     /// Whether the current outage, in which no broker serves requests, has been logged.
     outage_told: bool,
@@ -51,9 +51,9 @@ impl Telling {
 
     /// Notes that a broker accepted this client. Returns the line to log, if any.
     pub(crate) fn connected(&mut self, broker: &str) -> Option<Word> {
-        // After recent trouble, a connection is logged only once the broker has served a request, because a failing
-        // broker may still accept connections. Trouble means that the client has just logged an outage or another
-        // connection, or that it is reconnecting to the same broker.
+        // The connection is not logged yet if the client has just logged an outage or another connection, or is
+        // reconnecting to the same broker. In these cases the broker may be failing, even though it accepts
+        // connections. So logging waits until the broker has served a request.
         if self.outage_told || self.change_told || self.at.as_deref() == Some(broker) {
             return None;
         }

@@ -290,7 +290,7 @@ pub struct People {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
-    /// The fallback channels that have reported that the alert fires, but have not yet reported its end.
+    /// The fallback channels that have told people about this alert, but not yet about its end.
     pub told_by: Vec<Channel>,
 }
 

@@ -32,9 +32,10 @@ pub const GROUP_MAX: usize = 50;
 /// the consumer judges no samples until half of the records are stored. At the limit, the records take a few
 /// megabytes of the state file.
 ///
-/// The limit is half the number of sequence numbers that the broker remembers, so the broker recognizes waiting records
-/// that are sent again after a crash. The margin is needed because the limit is checked only before a sample is judged
-/// or missing samples are searched for. That step can still add one record for each pair of topic and rule.
+/// After a crash, the waiting records are sent again. The broker detects the duplicates only if it still remembers
+/// their sequence numbers. It remembers twice as many as this limit, which leaves a margin because the limit can be
+/// exceeded. The consumer checks the limit before it judges a sample or looks for missing samples, and either step can
+/// then add one record for each pair of topic and rule.
 pub const ANNOUNCEMENTS_MAX: usize = 4_096;
 
 /// The maximum number of stand-ins that are remembered. A stand-in is a channel that reported an alert because another
@@ -135,8 +136,9 @@ pub struct Notice {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
     /// The unique name of the message, which must never change. Normally this field is empty, and [`Self::reference`]
-    /// computes the name from the message's id and the time of its first alert. The name is saved here when that time
-    /// may change: when another consumer takes over, or when the alerts are updated before sending.
+    /// computes the name from the message's id and the time of its first alert. That time may change when another
+    /// consumer takes over, or when the alerts are updated before sending. In these cases, the name is saved here
+    /// first.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the message when it accepted it.
@@ -205,8 +207,8 @@ impl Notice {
     }
 
     /// Returns a copy of this message that contains `alerts` instead of its own alerts; `None` if `alerts` is empty.
-    /// The copy keeps the original's `reference`, a unique label. `consumer` is the sender's id, which is part of that
-    /// label.
+    /// The copy keeps the original's unique name (`reference`). That name is built from `consumer`, the id of the
+    /// consumer that sends the message.
     #[must_use]
     pub fn telling(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();

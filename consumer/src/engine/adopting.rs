@@ -76,9 +76,9 @@ impl Record {
     /// Converts the record to an alert, so that people can be told of it.
     fn alert(&self) -> Alert {
         let kind = if self.state == "firing" { Kind::Fired } else { Kind::Resolved };
-        // `pending` means here that one alert has ended and the value is beyond the limit again, but not yet for long
-        // enough to fire. People are told only of the end. The message omits the record's value and times, because they
-        // describe the next alert.
+        // Here, `pending` means that an alert has ended and that the value has since crossed the limit again. The next
+        // alert has not fired yet, so people are told only that the previous one has ended. The message omits the
+        // record's value and times, because they describe the next alert.
         let is_again = self.state == "pending";
         Alert {
             kind,

@@ -8,8 +8,7 @@
 //! The backlog of a partition ends at the offset where its log ended when the consumer connected. The consumer may
 //! never reach that offset, because the last records may belong to topics that it does not subscribe to. So the backlog
 //! also counts as finished if no backlog record arrives for one tick (half a second). In any case it counts as finished
-//! after [`TICKS_MAX`] ticks. The end offsets come from a broker. If no broker has reported them by the second tick,
-//! the consumer stops waiting for them.
+//! after [`TICKS_MAX`] ticks. It also counts as finished if no broker has reported the end offsets by the second tick.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +140,8 @@ mod tests {
         assert!(backlog.take(ZERO, Offset(3)) && backlog.take(ZERO, Offset(4)));
         assert!(!backlog.take(ZERO, Offset(5)) && !backlog.is_over());
         backlog.tick();
-        // This partition's backlog ends at offset 9. It must be over even if the received offsets jump from 6 to 12.
+        // This partition's backlog ends at offset 9. The backlog must count as finished even if the received offsets
+        // skip that end and jump from 6 to 12.
         assert!(backlog.take(ONE, Offset(6)) && !backlog.take(ONE, Offset(12)));
         assert!(backlog.is_over());
     }

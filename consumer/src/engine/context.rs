@@ -168,8 +168,8 @@ impl Context {
         let (mut end, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
-            // An `oom` event has no exit code, and the `die` event that has one may not have arrived yet. The exit code
-            // is then taken from the container's last `state` sample (`failed`).
+            // An `oom` event has no exit code. The `die` event has one, but may not have arrived yet. In that case the
+            // exit code is taken from the failure that the container's last `state` sample reported (`failed`).
             let failed = recent.failed.as_ref();
             let exit_code = event.exit_code.or(failed.and_then(|failed| failed.exit_code));
             let oom_killed = event.oom_killed || failed.is_some_and(|failed| failed.oom_killed);

@@ -17,8 +17,8 @@ use crate::rules::{Channel, Kind, Rule};
 impl Engine {
     /// Reports the alerts of an undelivered message through a fallback channel, and returns the unique names of the new
     /// messages. Uses the first channel in `notice.fallback` that is set up, or else the console. Channels that the
-    /// alert's rule notifies anyway are skipped. Messages with the same alerts and the same fallback channels cause
-    /// only one report.
+    /// alert's rule notifies anyway are skipped. If several undelivered messages have the same alerts and the same
+    /// fallback channels, the alerts are reported only once.
     pub(super) fn fall_back(&mut self, notice: &Notice, now_ms: u64) -> BTreeSet<String> {
         let mut instead = BTreeSet::new();
         if notice.fell_back {
@@ -76,9 +76,9 @@ impl Engine {
         (!known).then(|| self.enqueue(destination, alert, rest.to_vec(), now_ms + 1, now_ms))
     }
 
-    /// Whether a fallback channel must report `alert`, after its message `notice` could not be delivered. A firing
-    /// alert is reported if it still fires. A resolved alert is reported unless the same recipient is still waiting for
-    /// an earlier message about it.
+    /// Whether a fallback channel must report `alert`. `notice` is the message about the alert that could not be
+    /// delivered. The start of an alert, or a reminder, is reported only if the alert still fires. The end of an alert
+    /// is reported unless an earlier message about that alert is still queued for the same recipient.
     fn is_news(&self, notice: &Notice, alert: &Alert) -> bool {
         if alert.kind != Kind::Resolved {
             let topic = Topic::new(&alert.topic).ok();
@@ -93,8 +93,9 @@ impl Engine {
         })
     }
 
-    /// Returns whether the fallback channel `channel` must report `alert`. It always must, unless that would report the
-    /// alert's end twice. If the alert is firing, the channel is remembered, so that it later reports the end too.
+    /// Returns whether the fallback channel `channel` must report `alert`. The result is false only if the alert has
+    /// ended and this channel has already reported the end. If the alert is firing, the channel is remembered, so that
+    /// it can report the alert's end later.
     fn stands_in(&mut self, alert: &Alert, channel: Channel) -> bool {
         let stand_ins = &mut self.parts.memory.stand_ins;
         let known = stand_ins.iter_mut().find(|it| it.is_of(alert) && it.channel == channel);
@@ -145,8 +146,8 @@ impl Engine {
         }
     }
 
-    /// Called when an alert fires again after it has ended. Forgets each fallback channel that has already reported the
-    /// alert as ended.
+    /// Called when an alert fires again after it has ended. Removes the alert's entries from `stand_ins`, the list of
+    /// fallback channels that reported alerts. An entry stays if its channel has not reported the end yet.
     pub(super) fn forget_stand_ins(&mut self, alert: &Alert) {
         self.parts.memory.stand_ins.retain(|it| !it.is_of(alert) || !it.ended);
     }

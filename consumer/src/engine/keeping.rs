@@ -27,7 +27,7 @@ pub(super) enum Unwritten {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Complaint {
     TooManyTopics,
-    /// The state file cannot be written. After a successful write, the next failure is logged again.
+    /// The state file cannot be written. This is logged once for each series of consecutive failures.
     File,
     Console,
 }

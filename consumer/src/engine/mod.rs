@@ -116,9 +116,9 @@ pub struct Engine {
     /// For each partition, the newest record that is processed but not acknowledged yet. A record is acknowledged only
     /// after the broker has stored the alerts that it caused (see `unrecorded`).
     unacknowledged: Newest,
-    /// The processed records (the newest of each partition) that cannot be acknowledged until the broker has stored
-    /// their alerts. Otherwise a consumer that takes over would miss these alerts. The `u64` is the sequence number
-    /// that follows the last of these alerts.
+    /// Processed records (the newest of each partition) that are not acknowledged yet, because the broker must first
+    /// store the alerts that they caused. If they were acknowledged earlier, a consumer that takes over could miss
+    /// these alerts. The `u64` is the sequence number after that of the last of these alerts.
     unrecorded: Option<(u64, Newest)>,
     /// The ids of the unfinished messages that were handed to a sending task.
     handed: HashSet<u64>,
@@ -214,7 +214,7 @@ impl Engine {
             // The sample is ignored, because it was measured under a name that its container no longer has.
             (Ok(_), Some(About::Sample(container, _))) if self.names.is_left(&container) => {}
             // A user has removed this machine from monitoring, so its delayed samples are ignored. They can arrive
-            // after the record that announces the removal, because they are in a different partition.
+            // after the record that announces the removal, because that record is in a different partition.
             (Ok(sample), Some(About::Sample(container, _)))
                 if sample.waited && self.forgotten.contains(&container.producer) => {}
             (Ok(sample), Some(About::Info(container))) => {

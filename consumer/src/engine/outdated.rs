@@ -57,8 +57,8 @@ fn subject(topic: &str, payload: &str) -> Option<String> {
     record["reference"].as_str().map(str::to_owned)
 }
 
-/// Rewrites the payload of an unsent record so that it closes the alert or message that it describes. An alert becomes
-/// `ok`, and a waiting message becomes `failed`. Used when the broker's log has no record of that alert or message.
+/// Returns a new payload for an unsent record about an alert or a message. The new payload reports the alert as ended
+/// (`ok`), or the waiting message as `failed`. Used when the broker's log has no record of that alert or message.
 fn untold(announcement: &Announcement) -> String {
     let Ok(mut record) = serde_json::from_str::<Value>(&announcement.payload) else {
         return announcement.payload.clone();

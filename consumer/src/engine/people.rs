@@ -166,7 +166,8 @@ impl Engine {
         }
     }
 
-    /// Returns who acknowledged an alert, until when it is muted, and which fallback channels reported it.
+    /// Returns three facts about an alert: who acknowledged it, when its mute ends, and which fallback channels
+    /// reported it.
     pub(super) fn people(&self, rule: &str, topic: &str, now_ms: u64) -> People {
         let memory = &self.parts.memory;
         let acknowledged =

@@ -112,8 +112,8 @@ impl Engine {
         !is_seen_to && self.withheld_until_ms(&people, alert.severity, now_ms).is_none()
     }
 
-    /// Schedules a message about an alert for when the alert is no longer muted and the quiet hours are over. This is
-    /// needed only if the topic gets no more samples, because otherwise a later sample triggers the message.
+    /// Schedules a message about an alert. It is sent once the alert is no longer muted and the quiet hours are over.
+    /// This is needed only if the topic gets no more samples, because otherwise a later sample triggers the message.
     fn tell_later(&mut self, notice: &Notice, alert: &Alert, now_ms: u64) {
         let people = self.people(&alert.rule, &alert.topic, now_ms);
         let until_ms = self.withheld_until_ms(&people, alert.severity, now_ms);

@@ -95,9 +95,9 @@ impl Engine {
         if is_unheard {
             self.withdraw(&alert, now_ms);
         }
-        // `Audience::AllButConsole` means that the notification is late, so the alert is already stored at the broker.
-        // If people are notified now (`loud`), the alert is stored again, so that a consumer that takes over knows of
-        // the notification.
+        // `announce` stores the alert at the broker. For a delayed notification (`Audience::AllButConsole`), the alert
+        // is already stored. It is then stored again only if people are notified now (`loud`), so that a consumer that
+        // takes over knows that they were notified.
         if (change.audience != Audience::AllButConsole || loud) && alert.kind != Kind::Reminder {
             self.announce(&alert, now_ms);
         }
@@ -256,7 +256,7 @@ impl Engine {
         }
     }
 
-    /// Starts to send messages. Call it once no other consumer of this name is active. Messages left over from this
+    /// Starts to send messages. Call it when no other consumer of this name is active. Messages left over from this
     /// consumer's previous run are sent first. Further calls do nothing.
     pub fn begin(&mut self, now_ms: u64) {
         if self.turn == Turn::Active {

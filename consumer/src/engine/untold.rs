@@ -85,8 +85,8 @@ impl Messages {
         self.known.get(reference).is_some_and(|known| !known.done)
     }
 
-    /// Finds the last message to each recipient among the messages about one alert. Messages are identified by their
-    /// unique names (`references`). Returns `None` if nothing is known about the delivery of any of them.
+    /// Takes the unique names (`references`) of the messages about one alert, and returns the last message to each
+    /// recipient. Returns `None` if nothing is known about the delivery of any of them.
     fn last(&self, references: Vec<String>) -> Option<BTreeMap<(Channel, usize), &str>> {
         let mut last = BTreeMap::new();
         let mut rest = VecDeque::from(references);

@@ -19,8 +19,7 @@ pub fn chat(text: &str) -> String {
         let rest = &text[at + c.len_utf8()..];
         let begins = match c {
             '@' => true,
-            // A `<` may begin a link or a mention. But before a blank, a digit or `=`, it is a comparison, as in `<
-            // 10`.
+            // A `<` may begin a link or a mention. It is a comparison if a blank, a digit or `=` follows.
             '<' => rest.starts_with(|c: char| !c.is_whitespace() && !matches!(c, '=' | '0'..='9')),
             ':' => rest.starts_with("//"),
             _ => false,

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::sender::Patience;
 
-/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the
-/// sender waits only for this maximum, because an alert that is an hour old is of no use.
+/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the sender waits only
+/// for this maximum, because an alert that arrives much later is of no use.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum length of an HTTP response, in bytes. This is four times the size of Twilio's response
@@ -29,7 +29,7 @@ pub(super) fn client(patience: &Patience) -> Result<reqwest::Client, reqwest::Er
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
-/// An untrusted certificate is not a temporary error.
+/// Callers treat an untrusted certificate as a permanent failure.
 pub(super) fn distrusted(who: &str, cause: &str) -> Option<String> {
     // The error is recognized by the message text that rustls produces, because neither lettre nor reqwest
     // exposes the error types of rustls.

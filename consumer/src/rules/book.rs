@@ -248,8 +248,8 @@ impl Book {
         verdicts
     }
 
-    /// Renames a container, and moves its labels and alert states to the new name. Returns the alerts that end under
-    /// the old name.
+    /// Renames a container, and moves its labels and alert states to the new name. Pending and firing alerts are also
+    /// recorded as ended under the old name, without notifying anybody. Returns these changes.
     pub fn rename(&mut self, from: &Container, to: &Container, now_ms: u64) -> Vec<Verdict> {
         if let Some(known) = self.containers.remove(from) {
             self.label(Labels { container: to.clone(), labels: known.labels }, now_ms);

@@ -167,8 +167,8 @@ impl FromStr for Test {
     }
 }
 
-/// Whether a text is a word, which means that it begins with a letter. Any other text is assumed to be
-/// meant as a number.
+/// Whether a text is a word: a letter, followed by any letters, digits, `_`, `-` or `.`. Any other text is assumed to
+/// be meant as a number.
 fn is_word(text: &str) -> bool {
     text.starts_with(|c: char| c.is_alphabetic())
         && text.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.'))

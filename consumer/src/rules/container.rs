@@ -88,10 +88,11 @@ pub fn source(topic: &Topic) -> &str {
     }
 }
 
-/// Some topics may normally fall silent while `topic` still receives samples. Returns the common prefix of these
-/// topics, or `None` if there are none. For a container's topic `state`, the prefix covers the container's other
-/// metrics, because a stopped container reports only `state` and `restarts`. For a machine's topic `disk`, the prefix
-/// covers the machine's file systems, because an unmounted file system is no longer measured.
+/// It is normal for some related topics to fall silent while `topic` still receives samples. Returns the common prefix
+/// of these related topics, or `None` if there are none. If `topic` is a container's `state`, the prefix covers the
+/// container's other metrics, because a stopped container reports only `state` and `restarts`. If `topic` is a
+/// machine's `disk`, the prefix covers the machine's file systems, because an unmounted file system is no longer
+/// measured.
 #[must_use]
 pub fn parts(topic: &Topic) -> Option<String> {
     if let Some(about) = About::of(topic) {

@@ -79,7 +79,8 @@ pub struct Labelled {
 }
 
 impl Labelled {
-    /// Whether the labels change the severity or the channels of rules that are not defined in labels.
+    /// Whether the container's labels override the severity or the channels of other rules, such as those in the rules
+    /// file.
     #[must_use]
     pub fn changes_rules(&self) -> bool {
         self.severity.is_some() || self.notify.is_some()

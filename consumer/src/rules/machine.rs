@@ -13,9 +13,9 @@
 //!
 //! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
 //! new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for that
-//! time. If the rule fires again soon afterwards, the second alert is harder to end: `clear` must hold for twice the
-//! time between the two alerts. So if a problem returns every hour, the second alert keeps firing between the failures,
-//! and people are not notified every hour.
+//! time. If such a rule fires again soon afterwards, the second alert is harder to end: `clear` must hold twice as long
+//! as the pause between the two alerts. So if a problem returns every hour, the second alert keeps firing between the
+//! failures, and people are not notified every hour.
 //!
 //! # Whose clock
 //!
@@ -27,8 +27,8 @@
 //!
 //! A source marks a sample as late if it could not send the sample when it was measured. A late sample changes the
 //! state, but causes no message to people, only a line on the console. The field `told` stores whether the last message
-//! to people said that the rule is firing. If late samples have changed the state since that message, the next sample
-//! that arrives on time causes a new message.
+//! to people said that the rule is firing. If late samples have made that message wrong, the next sample that arrives
+//! on time causes a new message.
 //!
 //! # How often a source measures
 //!

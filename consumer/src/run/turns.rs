@@ -135,8 +135,8 @@ impl Shell {
         }
         match turns {
             // No broker has said yet which consumer with this id is active. `begin` sends the waiting alert messages
-            // anyway, because they may be urgent. If the brokers are down, any other consumer's lease has expired by
-            // now, so that consumer does not send them too.
+            // anyway, because they may be urgent. If the brokers are down, no other consumer sends the same messages,
+            // because its lease would have expired by now.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
                 self.engine.begin(now_ms);
@@ -159,9 +159,9 @@ impl Shell {
         }
         let holds = self.holds();
         if holds != std::mem::replace(&mut self.holding, holds) && working {
-            // This consumer processes records only while `holds` is true. A pause in processing must not look like
-            // missing samples, so rules measure a topic's silence only from the time when processing resumed
-            // (`watching`).
+            // This consumer processes records only while `holds` is true: it holds the lease, and not too many alert
+            // records wait for a broker. A pause in processing must not look like missing samples, so rules measure a
+            // topic's silence only from the time when processing resumed (`watching`).
             let watching = (holds && self.connected).then(|| self.now_ms());
             self.engine.watch(watching);
             if holds {

@@ -15,8 +15,8 @@ use foldhash::fast::RandomState;
 use super::{UNKNOWN_TOPIC, put_sized};
 use crate::varint::Varints;
 
-/// If the segment being written has more topics than this, a search does not check them, because that would hold up the
-/// writer. Checking this many takes about a millisecond.
+/// The maximum number of topics that a search examines in the segment being written. The writer has to wait meanwhile,
+/// about a millisecond for this many topics. If the segment has more, the search assumes that any block may match.
 pub(super) const GROWING_MAX: usize = 16 << 10;
 
 /// The topics of a segment.

@@ -53,9 +53,9 @@ pub(super) fn fit<'a>(
         if header.index < committed {
             return no(header, "the log has another entry there, which is committed".to_owned());
         }
-        // This log differs from the other broker's log here. If this is the first entry compared (`place == 0`), the
-        // difference may begin at an earlier uncommitted entry. If this log has any, `Differs` asks the caller to
-        // supply earlier entries.
+        // This log differs from the other broker's log here. The difference may begin earlier if this is the first
+        // supplied entry (`place == 0`) and this log has uncommitted entries before it. In that case, `Differs` asks
+        // the caller to supply earlier entries.
         if place == 0 && header.index > committed.max(first_index(found)) {
             return Err(MendError::Differs(header.index));
         }

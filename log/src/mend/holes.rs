@@ -55,8 +55,8 @@ impl Hole {
     }
 
     /// Whether this hole (a missing range of the log) and the damaged range `next` are one loss that crosses a segment
-    /// boundary. Recovery cannot tell the Raft index at that boundary, so it reports the first half with a range of
-    /// offsets but an empty range of indexes.
+    /// boundary. Recovery reports such a loss as two ranges. The first one contains offsets but no Raft indexes,
+    /// because recovery cannot tell the index at the boundary.
     fn goes_on_in(&self, next: &Damage) -> bool {
         let Damage { from, resume, from_index, resume_index, .. } = self.damage;
         from_index == resume_index

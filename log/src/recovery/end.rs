@@ -31,9 +31,9 @@ impl Recovery<'_> {
         if let Some(first) = found.first_mut() {
             let begins =
                 Next { index: first.summary.first_index, offset: first.summary.base_offset };
-            // `start` is where the log should begin. A log that was never purged begins at offset 0, but at any Raft
-            // index. So the index is taken from the very first segment (`SegmentName::BEGIN`), or is assumed to be 0 if
-            // that segment is lost.
+            // `start` is where the log should begin. A log that was never purged begins at offset 0, but its first Raft
+            // index can be any number. So that index is taken from the segment with which the log was created
+            // (`SegmentName::BEGIN`). If that segment is lost, the index is assumed to be 0.
             let is_begin = first.name == SegmentName::BEGIN;
             let first_index = if is_begin { begins.index } else { RaftIndex(0) };
             let start = start.unwrap_or(Next { index: first_index, offset: Offset(0) });
@@ -136,8 +136,8 @@ impl Recovery<'_> {
             return Ok(Self::end_behind(lost, next));
         }
         // If the segments end before the last purged entry (`is_behind`), they are removed. Otherwise a later
-        // truncation would wrongly expect to find that entry in the last segment. Any damaged bytes worth examining
-        // have already been copied to another file.
+        // truncation would wrongly expect to find that entry in the last segment. The removal destroys no evidence of
+        // damage, because any damaged bytes worth examining have already been copied to another file.
         if is_behind {
             self.remove(found.drain(..))?;
         }

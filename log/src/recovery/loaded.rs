@@ -32,7 +32,8 @@ pub(super) struct Loaded {
     /// followed by a good batch does not count either.
     pub leftover: u64,
     pub leftover_holds_batches: bool,
-    /// The segment is known to have been synced up to this byte position when its last batch was written.
+    /// The number of bytes at the start of the segment that are known to be durable, because they were already synced
+    /// when the segment's last batch was written.
     pub vouched: u64,
 }
 

@@ -39,9 +39,9 @@ const QUICK_SYNC_US: u64 = 500;
 const BACK_TO_BACK_US: u64 = 30;
 
 impl Writer {
-    /// Does `op` at once if it needs no waiting and no earlier operation is queued. Otherwise returns `op`. After doing
-    /// `op`, it may return an `Op::Wake`, which makes the writer thread schedule a sync. The caller must queue whatever
-    /// is returned.
+    /// Runs `op` at once if it needs no waiting and no earlier operation is queued. The caller must queue any operation
+    /// that this function returns. That is `op` itself if `op` was not run. If `op` was run, it may be an `Op::Wake`,
+    /// which makes the writer thread schedule a sync.
     pub(crate) fn do_at_once(&mut self, op: Op) -> Option<Op> {
         let now = self.shared.clock.monotonic_us();
         let waits = now < self.slow_until_us || self.is_sync_late();
@@ -51,9 +51,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // `note` saves in a file how far the log is acknowledged and how far it is committed. The previous append left
-        // this step until now (`hint_is_old`). That append is often committed by now, so one write saves both
-        // positions.
+        // `note` saves in a file how far the log is acknowledged and how far it is committed. This step was postponed
+        // after the previous append (`hint_is_old`) to avoid a second write. By now that append is often committed too,
+        // so one write stores both positions.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }

@@ -8,8 +8,8 @@
 //!
 //! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. The log may then open
 //! with unsynced data, but that data is no less safe than when it was acknowledged. Before the first sync, the writer
-//! writes that data again. The reason is that an earlier sync may have failed, and the system may then never write the
-//! data to the disk (see `recovery`).
+//! writes that data again, in case an earlier sync failed. After a failed sync, the system might otherwise never write
+//! the data to the disk (see `recovery`).
 
 use std::io;
 use std::time::Duration;

@@ -28,8 +28,8 @@ pub(super) struct Ends {
     /// For each partition, the offset after the newest record that any client has received or has had
     /// acknowledged.
     known: ByPartition,
-    /// The lowest end offsets that a broker may report in its answer to each request. They are the end offsets that
-    /// clients already knew when the request was sent.
+    /// For each request, the end offsets that clients already knew when it was sent. The broker's answer must not
+    /// report lower ones.
     questions: BTreeMap<u64, ByPartition>,
 }
 

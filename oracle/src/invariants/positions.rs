@@ -29,8 +29,9 @@ pub(super) struct Positions {
     ahead: Vec<(Key, Offset, Offset)>,
 }
 
-/// A consumer position that skips records is saved, to be checked at the end of the run. At most this many are saved,
-/// because one wrong position is enough to show a bug.
+/// The maximum number of suspicious consumer positions that are saved for a check at the end of the run. A position is
+/// suspicious if it skips unacknowledged records. Not all need to be saved, because one wrong position is enough to
+/// show a bug.
 const AHEAD_MAX: usize = 100;
 
 impl Positions {

@@ -25,9 +25,9 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// files. This is done only if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The producer may notice and report a container's start or end before the container engine's event arrives. For this
-/// many microseconds afterwards, it ignores events dated before its report, so that nothing is reported twice. It does
-/// not ignore them forever, because new events also look old if the wall clock is set back.
+/// The producer may notice and report a container's start or end before the container engine's event arrives. So that
+/// nothing is reported twice, it then ignores events that are dated before its report, for this many microseconds. The
+/// time is limited because new events would also be ignored if the wall clock was set back.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
@@ -189,9 +189,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that someone asked the container to stop. Earlier events do not always show
-                // this: the container may have failed and been waiting for a restart, or it may have taken very long to
-                // end.
+                // A `stop` event shows that someone asked the container to stop. Its exit may not have been recognized
+                // as requested before, in two cases: the container had already failed and was waiting for a restart, or
+                // it ended very long after the stop signal.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }

@@ -262,8 +262,8 @@ impl Containers {
         self.known.insert(id, container);
     }
 
-    /// Writes an `info` record which says that a container is no longer watched. The container is known only from an
-    /// earlier run of the producer.
+    /// Writes an `info` record which says that a container is no longer watched. Used for a container that the producer
+    /// knows only from an earlier run.
     fn tell_gone(&self, id: &str, kept: &Kept, now: Moment, out: &mut Lines) {
         let topics = Topics::new(&self.producer, &kept.name, id);
         out.keep(&topics.info(), &presence(id, now.wall_ms, false));

@@ -140,8 +140,8 @@ impl Details {
     }
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
-    /// nobody asked it to stop. If it is unknown whether a stop was requested, only an out-of-memory kill counts as an
-    /// abnormal exit. Other exits are more often stops than crashes.
+    /// nobody asked it to stop. If it is unknown whether a stop was requested, an exited container counts as failed
+    /// only after an out-of-memory kill. The reason is that other exits are more often requested stops than crashes.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {

@@ -13,10 +13,9 @@ const LAST_SAMPLES_MAX: usize = 60;
 /// The maximum age of the recent samples that are included in the record of a container's event.
 const LAST_MS_MAX: u64 = 61_000;
 
-/// The filter that selects the container engine's events. It lists each event under both its Docker name
-/// and its Podman name. In Docker, `health_status` matches all events whose names begin with this word.
-/// The main purpose of the filter is to exclude `exec_…` events, because every health check causes three
-/// of them.
+/// The filter that selects the container engine's events. It lists each event under both its Docker name and its Podman
+/// name. Docker treats `health_status` as a prefix, which matches all events whose names begin with it. The main
+/// purpose of the filter is to exclude `exec_…` events, because every health check causes three of them.
 pub const FILTERS: &str = r#"{"type":["container"],"event":["create","start","kill","stop","die","died","oom","restart","destroy","remove","rename","update","pause","unpause","health_status"]}"#;
 
 /// The kind of a container's event.

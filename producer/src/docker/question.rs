@@ -89,8 +89,9 @@ async fn describe(
 ) -> Result<Tale, EngineError> {
     let inspected = engine.get::<Inspected>(&format!("/containers/{id}/json")).await?;
     let mut details = inspected.map(|inspected| Box::new(Details::new(inspected)));
-    // A container's events show whether someone stopped it on purpose. If its `die` event (`end`) caused this call,
-    // those events have already been received. Otherwise they may have to be fetched from the container engine.
+    // A container's events show whether someone stopped it on purpose. If this call was caused by the container's `die`
+    // event (`end`), the earlier events have already been received. Otherwise they may have to be fetched from the
+    // container engine.
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
         match end {

@@ -1,8 +1,9 @@
 //! Determines whether the end of a container was requested.
 //!
-//! The exit code is not enough. `docker stop` ends a program that ignores SIGTERM with 137, which is
-//! also the code after a kill for lack of memory. Other programs answer SIGTERM with 1, 2 or 143. The
-//! container engine's events show whether the end was requested. They come in this order:
+//! The exit code is not enough. If a program ignores SIGTERM, `docker stop` kills it and the exit code is 137, the same
+//! as after a kill for lack of memory. Other programs exit on SIGTERM with the code 1, 2 or 143. The container engine's
+//! events show whether the end was requested. They come in the order below (a number after `kill` is the signal, and 29
+//! is a version of Docker):
 //!
 //! | | Docker | Podman |
 //! |---|---|---|
@@ -23,8 +24,8 @@ const SIGKILL: i64 = 9;
 const SIGTERM: i64 = 15;
 
 /// The maximum time, in milliseconds, that a container may take to end after a signal. A later end is not attributed to
-/// the signal. The limit is longer than the usual time that `docker stop` and compose wait before they send SIGKILL. It
-/// does not apply to SIGKILL itself.
+/// the signal. The limit is longer than the usual grace period of `docker stop` and compose. There is no time limit
+/// after a SIGKILL.
 const ANSWER_MS_MAX: u64 = 120_000;
 
 /// The maximum time, in milliseconds, between a `start` event and a `restart` event of the same restart.

@@ -73,7 +73,8 @@ impl Roster {
         self.before.remove(id)
     }
 
-    /// Removes and returns the containers that an earlier run of the producer saved and whose ids are not in `ids`.
+    /// Goes through the containers saved by an earlier run of the producer. Removes and returns those that are not in
+    /// `ids`.
     pub fn take_missing(
         &mut self,
         ids: &HashSet<String>,

@@ -74,9 +74,9 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// Returns whether the container may match the filter, so that its details are worth requesting. A container whose
-    /// image is given only by id always passes, because the filter needs the image's name. Aliases from Docker's
-    /// `--link`, such as `/db/web`, do not count as the container's name.
+    /// Returns whether the container may match the filter, so that its details are worth requesting. The result is
+    /// always true if the container's image is given only by id, because the filter cannot be applied without the
+    /// image's name. Aliases from Docker's `--link`, such as `/db/web`, do not count as the container's name.
     #[must_use]
     pub fn may_fit(&self, filter: &Filter) -> bool {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));

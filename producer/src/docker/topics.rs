@@ -14,7 +14,7 @@ use aklight_common::limits::TOPIC_BYTES_MAX;
 /// prefix, and the producer's topic names must leave room for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
-/// The length of the longest topic of a container, without the names of the producer and the container.
+/// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.
 const AROUND_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
 
 /// The number of id digits in a truncated container name. If a name is too long for a topic, it is

@@ -390,8 +390,8 @@ impl<'a> Watcher<'a> {
         let mut ids: HashSet<String> = listed.iter().map(|one| one.id.clone()).collect();
         self.described.retain(|id, _| ids.contains(id));
         self.passed_over.retain(|id| ids.contains(id));
-        // `aside` holds the containers about which the engine has not yet answered a request. They are added to `ids`,
-        // so that they are not treated as removed.
+        // `aside` holds the containers for which a request to the container engine is still unanswered. They are added
+        // to `ids`, so that they are not treated as removed.
         ids.extend(self.aside.keys().cloned());
         // `ids` tells the receiver which containers were removed. It is sent before the details of new containers,
         // because a new container may reuse the name of a removed one.

@@ -44,8 +44,8 @@ impl CostReader {
         children: impl IntoIterator<Item = i32>,
     ) -> Result<Option<Sample>, ReadError> {
         let own = self.process("self")?;
-        // A child whose files cannot be read has died. Its CPU time is included in the parent's after the parent has
-        // waited for it.
+        // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it to
+        // the parent's once the parent has waited for the child.
         let living = children.into_iter().filter_map(|pid| self.process(&pid.to_string()).ok());
         let (ticks, bytes) = living.fold(own, |sum, one| (sum.0 + one.0, sum.1 + one.1));
         let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {

@@ -1,9 +1,9 @@
 //! CPU: percent of one processor, as `docker stats` computes it.
 //!
-//! In a container, the value is `group time / total time × number of processors`, in percent. The group
-//! time is the CPU time of the container's control group. The total time is the busy and idle time of
-//! all processors of the machine in the same period. On a machine, the busy time of its processors
-//! replaces the group's time. Four busy processors are 400 percent.
+//! In a container, the value is `group time / total time × number of processors`, in percent. The group time is the CPU
+//! time of the container's control group. The total time is the busy and idle time of all processors of the machine in
+//! the same period. Outside a container, the busy time of the machine's processors replaces the group time. Four busy
+//! processors are 400 percent.
 //!
 //! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in processors. Without a quota, it
 //! is all processors of the machine. `limit_percent` is the CPU use as a percentage of the limit.
@@ -125,8 +125,8 @@ pub fn quota_cpus(root: &Root, group: &Group) -> Option<f64> {
             Group::V2(_) => root.read(folder.join("cpu.max")).ok()?,
         };
         let mut numbers = text.split_ascii_whitespace().map(str::parse::<f64>);
-        // If there is no quota, cgroup v2 writes "max" and cgroup v1 writes -1. The text "max" fails to parse as
-        // a number.
+        // A value that is not a number means that there is no quota: cgroup v2 writes "max" in that case. (cgroup v1
+        // writes -1, which is handled below.)
         let (Some(Ok(quota)), Some(Ok(period))) = (numbers.next(), numbers.next()) else {
             return Some(None);
         };
@@ -190,8 +190,8 @@ impl Machine {
         if ticks.len() < FIELDS {
             return None;
         }
-        // The sums may wrap around: in nanoseconds, the total time of 256 CPUs overflows after two years. Only
-        // differences between readings are used, so an overflow loses only one sample.
+        // The sums are allowed to wrap around. On a machine with 256 CPUs, the total time in nanoseconds overflows
+        // after two years. Only differences between readings are used, so an overflow loses only one sample.
         let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
         let (whole, idle) = (sum(&ticks), sum(&[ticks[IDLE], ticks[IO_WAIT]]));
         let one_cpu = |line: &str| {

@@ -17,9 +17,9 @@ use super::{ReadError, Root};
 /// The number of bytes to read at a time. It is more than any file of a control group holds.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Half a page. If a read of a `/proc` or cgroup file returns less than this, it has reached the end of the file. Any
-/// earlier read returns more, because the kernel fills a page with whole lines (seq_file) and no line of these files is
-/// longer than half a page.
+/// Half a page. If a read of a `/proc` or cgroup file returns less than this, it has reached the end of the file. A
+/// read that does not reach the end always returns more, because the kernel fills a page with as many whole lines as
+/// fit (seq_file), and no line of these files is longer than half a page.
 const UNCUT_BYTES_MAX: usize = 2 << 10;
 
 /// The number of bytes after which reading stops. It is only a safeguard, because no file of a control group is longer.

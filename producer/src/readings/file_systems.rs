@@ -221,8 +221,8 @@ impl FileSystems {
         Ok(samples.collect())
     }
 
-    /// Measures a file system. If the file system is not on a local disk, measuring may block. The measurement then
-    /// runs in the background, and the function returns the result of the previous measurement.
+    /// Measures a file system. A file system that is not on a local disk is measured in the background, because
+    /// measuring it may block. For such a file system, the function returns the result of the previous measurement.
     fn ask(&mut self, mount: &Mount) -> Option<Space> {
         let path = self.disks.host.path(Path::new(&mount.point));
         if mount.is_on_disk() {
@@ -246,7 +246,7 @@ impl FileSystems {
 }
 
 /// Returns how full the file system at the mount point `path` is. Returns `None` if the mount is not visible to this
-/// process. Measuring `path` would then give the values of its parent folder's file system.
+/// process, because measuring `path` would then wrongly give the values of its parent folder's file system.
 fn visible(path: &Path) -> Option<Space> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let above = path.parent().map(device);
@@ -278,7 +278,8 @@ impl Mount {
         })
     }
 
-    /// Whether the file system is on a disk of this machine. A request to such a file system does not block.
+    /// Whether the file system is on a disk of this machine. Unlike a network file system, such a file system does not
+    /// make a request hang.
     fn is_on_disk(&self) -> bool {
         // FUSE also has a device file, but it is not a disk.
         (self.source.starts_with("/dev/") && self.source != "/dev/fuse")

@@ -79,8 +79,8 @@ pub enum SpoolError {
     },
 }
 
-/// Whether a producer creates files of this name in its spool folder. Earlier versions also created the file
-/// `sequences`.
+/// Whether a producer creates files of this name in its spool folder. The name `sequences` is included because earlier
+/// versions created such a file.
 #[must_use]
 pub fn is_ours(name: &str) -> bool {
     let is_segment = |extension: &str| matches!(extension, EXTENSION | "damaged");
@@ -186,8 +186,8 @@ impl Spool {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Adds a record after all others. Deletes the oldest files (segments) if there is no room. [`Self::take_evicted`]
-    /// returns the deleted files.
+    /// Adds a record after all others. Deletes the oldest files (segments) if there is no room. Call
+    /// [`Self::take_evicted`] to learn which files were deleted.
     ///
     /// # Errors
     /// When the record cannot be written. The spool then continues with a new segment.

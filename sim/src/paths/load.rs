@@ -19,13 +19,13 @@ const PAYLOAD_BYTES: usize = 100;
 /// The names of the metrics that each simulated container reports.
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
-/// A topic pattern that matches a quarter of the records. The log's index searches its topics for a match in hash-table
-/// order, which differs between builds. With many matching topics the search always ends early, so the measured cost is
-/// stable.
+/// A topic pattern that matches a quarter of the records. The pattern deliberately matches many topics, to keep the
+/// measured cost stable. The log's index tests its topics until one matches, in a hash-table order that differs between
+/// builds. With many matching topics, this search ends early in every build.
 pub const QUARTER: &str = "metrics/docker/+/cpu";
 
-/// The number of records in a batch. For comparison, one read from a busy socket returns about ten times this number
-/// of records for each partition.
+/// The number of records in a batch. For comparison, a real broker gets about ten times as many records per partition
+/// with one read from a busy socket.
 pub const BATCH_RECORDS: u64 = 100;
 
 /// Returns the default options of a log, but without preallocation. The in-memory disk fills preallocated

@@ -172,9 +172,9 @@ impl Door {
         Ok((id, kind))
     }
 
-    /// Checks whether a broker's messages for a Raft group are accepted. A removed broker is accepted as long as it is
-    /// a voter of the group, because an election may need its vote. After that, it may still send Hello and status
-    /// requests.
+    /// Checks whether a broker's messages for a Raft group are accepted. A broker that was removed from the cluster may
+    /// still be a voter of the group. Its messages are then accepted, because an election may need its vote. Once it is
+    /// no longer a voter, it may still send Hello and status requests.
     fn hears(&self, from: BrokerId, id: GroupId, kind: Kind) -> Result<(), PeerError> {
         let votes = || self.group(id).is_ok_and(|group| group.voters().contains(&from));
         let is_heard = match self.standing(from, "") {
@@ -193,9 +193,9 @@ impl Door {
         )))
     }
 
-    /// Whether `broker` belongs to the cluster although the local metadata does not list it. It belongs if it is listed
-    /// in `--peers` or as a member of the Raft group `id`. These local lists may be out of date, so it also belongs if
-    /// another broker reports it as a member of any Raft group.
+    /// Whether `broker`, which this broker's copy of the metadata does not list, belongs to the cluster anyway. It
+    /// belongs if it is listed in `--peers`, or is a member of the Raft group `id`. This broker's knowledge may be out
+    /// of date, so `broker` also belongs if another broker reports it as a member of any Raft group.
     fn knows(&self, broker: BrokerId, id: GroupId) -> bool {
         let (peers, pulse) = {
             let rooms = self.rooms.read();
@@ -281,8 +281,8 @@ impl Door {
         let (id, kind) = self.open(first)?;
         let (from, same) = (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
         let door = self.clone();
-        // All messages of a stream must have the same envelope, apart from the body. Otherwise the stream ends. It also
-        // ends once the sender is a removed broker whose vote is no longer needed.
+        // The stream ends if a message differs from the first one in any field but the body. It also ends once the
+        // sender has been removed from the cluster and its vote is no longer needed.
         let bodies = messages
             .scan((), move |(), message| {
                 let is_same = Envelope { body: Bytes::new(), ..message.clone() } == same;

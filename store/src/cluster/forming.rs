@@ -4,8 +4,8 @@
 //! `--peers`. So a broker that has lost its disk cannot form a new cluster while another broker still has its data. The
 //! broker with the lowest id creates the cluster's id, sends it to the others, and starts the cluster. If a broker with
 //! an empty disk finds an existing cluster, it may join only after a user has added it (`aklight cluster add`). A
-//! former member with an empty disk has lost its old disk. It is refused, because others may rely on votes and records
-//! that were on that disk.
+//! broker that was a member but now has an empty disk is refused, because others may rely on the votes and records that
+//! it has lost.
 //!
 //! A broker with an empty disk sends Hello to the other brokers of `--peers` until it can continue:
 //!
@@ -121,7 +121,8 @@ pub async fn join(
         peers.set_address(peer.id, &peer.address);
     }
     // `claim` writes the data folder's random id (`incarnation`) to disk. The id must be on disk before another broker
-    // learns it. A broker that creates a cluster alone can postpone the write until it stores the cluster's id.
+    // learns it. If this broker creates a cluster alone, there is no other broker, so the write can wait until the
+    // cluster's id is stored.
     if founders.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.claim()?;
     }
@@ -210,8 +211,8 @@ impl Joiner<'_> {
     /// continues to start. That is safe, because the other brokers refuse the messages of a removed broker.
     async fn is_wanted_still(&self, cluster: &str) -> Result<(), JoinError> {
         let Asked { answers, .. } = self.ask_all().await;
-        // `tell` copies the members' addresses from each answer into `self.peers`. This broker may need to reach a
-        // leader that joined the cluster while this broker was down.
+        // `tell` copies the members' addresses from each answer into `self.peers`. They are needed because the current
+        // leader may have joined the cluster while this broker was down.
         for (_, answer) in answers.iter().filter(|(_, answer)| answer.cluster == cluster) {
             answer.tell(self.peers);
         }
@@ -266,7 +267,7 @@ impl Joiner<'_> {
                 self.events.info("join", format!("joined cluster {name} as broker {broker}"));
                 Ok(Some(Begin::Join))
             }
-            // The cluster accepted this broker a moment ago, but the answer was lost.
+            // The cluster accepted this broker's join request a moment ago, but the reply to that request was lost.
             Standing::Member => {
                 self.dir.set_cluster(&cluster, Vec::new())?;
                 answer.tell(self.peers);

@@ -156,8 +156,8 @@ impl Joining {
             process: self.process.clone(),
             founders: self.founders.clone(),
             standing,
-            // A removed (`Retired`) broker is still needed (`counted_on`) while it may be a voter in some Raft group.
-            // It counts as a possible voter until the group's leader has reported who the voters are.
+            // A removed (`Retired`) broker is still needed (`counted_on`) while it is a voter in some Raft group. If a
+            // group's leader has not yet reported who the voters are, the broker is assumed to be one of them.
             counted_on: standing != Standing::Retired
                 || pulse.is_none_or(|pulse| pulse.counts_on(from)),
             brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
@@ -204,8 +204,8 @@ impl HelloAnswer {
 
 /// Asks the other brokers whether this broker was removed from the cluster and its vote is no longer needed.
 ///
-/// The answers also update the addresses of the members. This matters while this broker waits for the leader to send it
-/// the metadata. The leader may be a new member, and this broker refuses messages from brokers that it does not know.
+/// The answers also update the addresses of the members. Without this update, a broker that waits for the metadata
+/// might never get it: the leader that sends it may be a new member, and messages from unknown brokers are refused.
 pub async fn was_let_go(peers: &Peers, incarnation: &str) -> bool {
     let incarnation = incarnation.to_owned();
     let hello = Hello { incarnation, founders: Vec::new(), join: false, level: FORMAT_LEVEL };

@@ -88,8 +88,8 @@ impl Mender<'_> {
                             }
                             Filled::None(why) => {
                                 useless = Some((given, why.clone()));
-                                // More of the log may have become unreadable, so it is searched for damage again. With
-                                // an empty list, `write` only searches and repairs nothing.
+                                // More of the log may have become unreadable, so it is searched for damage again. When
+                                // `write` gets an empty list, it does this search without repairing anything.
                                 lacking = self.write(dir, Vec::new()).await?;
                                 why
                             }
@@ -150,9 +150,9 @@ impl Mender<'_> {
         })
     }
 
-    /// Fetches the entries of the log's first few damaged ranges from other brokers. Each range must come complete from
-    /// one broker. Only the first range may be incomplete, because even a part of it can show that this log holds
-    /// entries that a later leader has overwritten.
+    /// Fetches the entries of the log's first few damaged ranges from other brokers. A range is normally used only if a
+    /// single broker supplies all of its entries. The first range is an exception: even a part of it is useful, because
+    /// it can show that this log holds entries that a later leader has overwritten.
     async fn fetch(
         &self,
         id: GroupId,

@@ -9,7 +9,8 @@
 //! damaged log       ─▶ mend      fetches lost entries from other brokers
 //! ```
 //!
-//! The metadata holds the list of brokers. [`crate::control`] changes that list and carries the changes out.
+//! The metadata holds the list of brokers. [`crate::control`] changes that list, and then changes the members of the
+//! Raft groups to match it.
 //!
 //! Not supported: authentication. A message is accepted if it contains the cluster's id and names a member as its
 //! sender. Anyone who can read the messages between brokers can forge them, so the port for these messages must be

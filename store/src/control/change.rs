@@ -352,8 +352,9 @@ async fn expect(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     ))
 }
 
-/// Refuses to add a broker while the only copy of a log is damaged. A broker skips damaged entries only while it is
-/// alone. Once the new broker had joined, this broker would wait forever for an intact copy of those entries.
+/// Refuses to add a broker while the only copy of a log is damaged. A broker skips damaged entries only while it is the
+/// only broker. In a larger cluster, it waits for another broker to supply an intact copy of them. The new broker would
+/// have no such copy, so the wait would never end.
 fn check_only_copies(store: &Store) -> Result<(), StoreError> {
     let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
     for (id, group) in groups.filter(|(_, group)| !group.has_copies()) {

@@ -53,8 +53,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
             sleep(expiry.check_every()).await;
             sessions.hear_connected().await;
             let consumers = sessions.overdue();
-            // Consumers cannot reconnect while a majority of brokers is unavailable, which makes `barrier` fail. So the
-            // grace period before a consumer's positions are deleted is paused during that time.
+            // `barrier` fails while a majority of brokers is unavailable. Consumers cannot reconnect during that time,
+            // so it does not count towards the grace period after which their positions are deleted.
             if !consumers.is_empty() && sessions.group().barrier(ANSWER_WAIT).await.is_err() {
                 continue;
             }
@@ -76,11 +76,12 @@ pub async fn expire_consumers(store: Arc<Store>) {
 
 async fn forget_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
     for (id, heard_us) in expired {
-        // Deleting a consumer's stored offsets needs a newer data format (format level). If the cluster cannot switch
-        // to that format yet, the loop ends with an error.
+        // Older versions of the data format cannot record that a consumer's offsets were deleted. `raise` switches the
+        // cluster to a version that can, and fails if the cluster cannot switch yet.
         raise(store, LEVEL_FORGET).await?;
         // Call `is_connected` first, and then check that the time of the consumer's last activity (`heard_us`) is
-        // unchanged. The order matters, because the consumer may reconnect while `is_connected` asks the other brokers.
+        // unchanged. In this order, the second check notices a consumer that reconnects while `is_connected` asks the
+        // other brokers.
         if !is_connected(store, &id).await
             && store.sessions.metadata().heard_us(&id) == Some(heard_us)
         {

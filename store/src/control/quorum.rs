@@ -3,8 +3,8 @@
 //! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the present
 //! voters, because they have to agree to the removal. The second is a majority of the voters after the removal. Only
 //! brokers that already vote count toward this second majority, because other brokers may still lack entries that a
-//! majority must have. If another broker was removed a moment ago, it may still be a voter. It is not counted, because
-//! it will soon stop.
+//! majority must have. A broker that was removed a moment ago is not counted even if it is still a voter, because it
+//! will soon stop.
 //!
 //! The check requests a new status from all brokers. An earlier status could show a broker as alive although
 //! it has just died.

@@ -1,9 +1,10 @@
 //! Writes the records `rollup/30d/…`, so that charts can show the past even after its samples have been deleted.
 //!
-//! Each of these records is called a month, and belongs to one topic below `metrics/`. It holds that topic's hourly
-//! values for the last 30 days. Every few hours, a new month is written from the previous month and the records that
-//! came in since. So the newest month is always in the log, while retention deletes the older ones. Only the leader of
-//! the metadata's Raft group writes months. A new leader continues from the months that it reads.
+//! Each of these records is called a month record, and belongs to one topic below `metrics/`. It holds that topic's
+//! hourly values for the last 30 days. Every few hours, a new month record is computed from the previous one and from
+//! the records that came in since. So the log always holds a recent month record, although retention deletes the older
+//! ones. Only the leader of the metadata's Raft group writes month records. A new leader continues from those that it
+//! finds in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -35,16 +36,16 @@ const LOOK: Duration = Duration::from_secs(60);
 /// The longest time between two 30-day rollups of the same topic.
 const EVERY_MS: u64 = 6 * HOUR_MS;
 
-/// When a 30-day rollup is updated, reading starts this many milliseconds before the previous update. This picks up
-/// samples that arrived late, because their producer could not reach a broker.
+/// When a 30-day rollup is updated, reading starts this many milliseconds before the previous update. The overlap picks
+/// up samples that arrived late. Samples are late if their producer could not reach a broker for a while.
 const LATE_MS: u64 = 24 * HOUR_MS;
 
 /// The maximum number of topics that are read at once. The new 30-day rollups of this many topics take about 3 MB of
 /// memory.
 const TOGETHER: usize = 128;
 
-/// The 30-day rollups are stored in batches of about this many bytes. The broker reads a client's records in chunks of
-/// up to the same size.
+/// The 30-day rollups are stored in batches of about this many bytes. This matches the size of the largest chunk of
+/// records that the broker reads from a client at once.
 const STORED_BYTES: usize = 256 << 10;
 
 /// Every few hours, writes a rollup of the last 30 days for each topic below `metrics/`. Runs until the broker stops.
@@ -200,8 +201,8 @@ fn read_hours(
         parts.extend(samples);
         return Ok(parts);
     }
-    // The topics in `own` must be read from raw samples, and reading the whole time span at once hit the byte limit. So
-    // read them again one hour at a time, which gives each hour the full limit.
+    // The topics in `own` have no rollups, so they are read from raw samples. The read of the whole time span skipped
+    // some samples, because a read is limited in bytes. So read these topics again, one hour in each read.
     let hours = (span.end - span.start) / HOUR_MS;
     for begin in (0..hours).map(|hour| span.start + hour * HOUR_MS) {
         let end = begin + HOUR_MS;

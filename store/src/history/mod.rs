@@ -94,9 +94,9 @@ pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) 
     let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
     let long_ms = span.end - span.start;
     let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // The 30-day rollups (`MONTHS`) still cover the time whose records retention has deleted, but only with hourly
-    // values. This loss of detail is accepted if more than half of `span` is deleted. If `span` is a day or longer, it
-    // is accepted as soon as anything is deleted.
+    // Retention may have deleted the oldest records of `span`. The 30-day rollups (`MONTHS`) still cover that time, but
+    // only with hourly values. They are used despite this loss of detail in two cases: more than half of `span` is
+    // deleted, or `span` is at least a day long and any part of it is deleted.
     if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
         return grid(MONTHS.ms);
     }
@@ -126,7 +126,8 @@ fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
 pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
     let of_samples = newest(&store.partitions, patterns);
     // If retention has deleted samples newer than `from_ms`, topics are also found through their 30-day rollups
-    // (`MONTHS`). This is only a fallback, because rollups are still written after a topic's samples have stopped.
+    // (`MONTHS`). Otherwise the rollups are not used. They are still written after a topic's samples have stopped, so
+    // they can make such a topic look active.
     let is_past = from_ms < deleted_until_ms(store, patterns);
     let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
     let of_months = newest(&store.partitions, &months);
@@ -243,8 +244,9 @@ impl Reading<'_> {
                 let end = ts.saturating_add(MONTHS.ms);
                 match told.last_entry() {
                     _ if !has_value => {}
-                    // This is the first hour with a value, so the earlier hours of the 30-day rollup are empty. Mark
-                    // them as covered in `told` too, so that no other rollups or samples are read for them.
+                    // This is the first hour with a value, so the earlier hours of the 30-day rollup are empty. `told`
+                    // holds the time ranges that need no further reads. The empty hours are added to it too, so that no
+                    // other rollups or samples are read for them.
                     None => drop(told.insert(by_our_clock(month.begin()).min(ts), end)),
                     Some(mut last) if *last.get() == ts => *last.get_mut() = end,
                     Some(_) => drop(told.insert(ts, end)),
@@ -373,8 +375,8 @@ impl Reading<'_> {
     }
 
     /// Adds the samples that are too new to be in a rollup. For a topic with one-minute rollups, only the last few
-    /// minutes are read. Topics that users publish themselves have only 30-day rollups. For these topics, all samples
-    /// since the newest 30-day rollup are read.
+    /// minutes are read. For a topic with only 30-day rollups, all samples since its newest rollup are read. The second
+    /// case applies to topics that users publish themselves.
     fn read_newest(&self, part: &mut Part) -> Result<(), StoreError> {
         let Grid { from_ms, to_ms, .. } = self.question.grid;
         let recent_ms = to_ms.saturating_sub(SAMPLES_MS_MAX).max(from_ms);
@@ -437,8 +439,8 @@ impl Part {
             0 => self.lines.add(topic, ts, payload),
             _ => self.lines.add_rollup(topic, ts, unit, &field),
         };
-        // If a record lacks the requested fields, its period is not recorded as covered (in `told` and `ends`), because
-        // rollups of shorter periods may still have these fields.
+        // `told` and `ends` track the periods for which values were found. If a record lacks the requested fields, its
+        // period is not added, because finer rollups of that period may still have these fields.
         if !has_value {
             return;
         }

@@ -84,8 +84,9 @@ impl Month {
             self.unit = unit.map(str::to_owned).or_else(|| self.unit.take());
             let [mean, min, max] = names_of(field);
             for (at, step) in steps {
-                // All fields of an hour (`at`) are copied, or none. The field `value` comes first and decides this.
-                // `taken` lists the hours that it has accepted.
+                // An hour (`at`) is copied with all its fields, or not at all. The field `value` is processed first,
+                // and its sample count decides. `taken` lists the hours to copy, so that the other fields follow the
+                // same decision.
                 if field == VALUE {
                     let known = self.place(at).and_then(|place| self.number(COUNT, place));
                     if known.is_some_and(|known| known > step.count) {
@@ -204,8 +205,9 @@ mod tests {
         }});
         let mut month = Month::new(2 * HOUR_MS);
         month.add_older(&self::month(&older));
-        // An hour is replaced only if at least as many samples are read as the older rollup counted, here two. So the
-        // first hour (one sample) keeps its old values, and the second hour (two samples) gets new ones.
+        // The older rollup counted two samples in each hour. An hour's values are replaced only if at least that many
+        // samples are read now. So the first hour (one sample) keeps its old values, and the second hour (two samples)
+        // gets new ones.
         month.add_read(&series(&[(1, 9.0), (HOUR_MS, 8.0), (HOUR_MS + 1, 8.0)]), "t");
         let shown = shown(month);
         assert_eq!(shown["hours"]["value"], json!([5.0, 8.0]));

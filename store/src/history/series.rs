@@ -290,8 +290,8 @@ mod tests {
             |span, points, unit| Grid::new(span, points, unit).starts().collect::<Vec<_>>();
         assert_eq!(starts(0..10, 3, 1), [0, 4, 8]);
         assert_eq!(starts(5..7, 100, 1), [5, 6]);
-        // The last argument aligns the steps of the time grid to whole minutes. The first step therefore begins before
-        // the requested period, as intended.
+        // The last argument makes each step (the time span of one point of a chart) begin at a whole minute. The first
+        // step therefore begins before the requested period, as intended.
         assert_eq!(starts(59_000..179_000, 2, 60_000), [0, 120_000]);
         assert_eq!(starts(59_000..179_000, 3, 60_000), [0, 60_000, 120_000]);
     }

@@ -1,8 +1,9 @@
 //! Opens the logs of a starting broker, and records in the broker's data folder that these logs exist.
 //!
-//! Opening a log needs only the disk, not the other brokers. So the broker opens logs in parallel before it
-//! knows the number of partitions. It opens only the logs that it will certainly need: those that already
-//! have a folder. A new broker that is alone in its cluster opens the logs of all its partitions.
+//! Opening a log needs only the disk, not the other brokers. So the broker opens logs in parallel before it knows the
+//! number of partitions. It opens only the logs that it will certainly need: those that already have a folder. The
+//! exception is a new broker that is alone in its cluster. It takes the number of partitions from its settings, and
+//! creates all their logs at once.
 
 use std::io;
 use std::path::Path;

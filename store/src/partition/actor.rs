@@ -38,8 +38,8 @@ use crate::replication::{GroupId, Peers, Role};
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
 /// A batch of this many bytes or more is not joined with others, because joining would copy its bytes for no gain. The
-/// value must not be much lower: 32 KiB halves the throughput when many clients send batches just above that size and
-/// wait for each sync.
+/// value must not be much lower: with a value of 32 KiB, the throughput is halved when many clients send batches of
+/// just over 32 KiB and wait for each sync.
 const ALONE_BYTES: usize = 64 << 10;
 
 /// The pause before batches are sent to the same leader again. A leader refuses batches immediately while it hands over
@@ -66,8 +66,8 @@ pub(super) struct ActorState {
     way: Way,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// After a failure, the actor pauses before it sends batches to the partition's leader again. It waits until the
-    /// stored time, or until this broker's Raft role differs from the stored role.
+    /// The actor's pause after it failed to send batches to the partition's leader. Holds this broker's Raft role at
+    /// the time of the failure, and the time at which the pause ends. The pause ends early if the role changes.
     tired: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
@@ -133,9 +133,9 @@ impl Actor {
         }
     }
 
-    /// Takes back the partition's writer (`Leading`), which this actor lends to callers while it is idle. This can take
-    /// long if a caller is writing to a disk that hangs. So the actor meanwhile queues new batches, and fails those
-    /// that time out. No caller can overtake them, because the actor is next in line for the writer's lock.
+    /// Takes back the partition's writer (`Leading`), which an idle actor lends to callers. This can take long if a
+    /// caller is writing to a disk that hangs. While it waits, the actor queues new batches and fails those that time
+    /// out. No caller can write ahead of the queued batches, because the actor is next in line for the writer's lock.
     async fn take_back(&mut self) {
         let mut leading = std::pin::pin!(self.inbox.take_back());
         loop {

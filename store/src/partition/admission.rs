@@ -6,8 +6,9 @@
 //! record. If a record repeats a number that is on its way, the reply waits for the result of the original
 //! record. This holds even if the two records arrive in different batches or on different connections.
 //!
-//! The leader knows all accepted sequence numbers, because its proposals are appended only if no other broker has led
-//! since this leader was elected. So each accepted number is either applied or on its way on this broker.
+//! The leader knows all accepted sequence numbers: each is either stored or on its way on this broker. If another
+//! broker has led since this leader was elected, it may have accepted further numbers. But then this leader's proposals
+//! are no longer appended.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -140,8 +141,8 @@ fn pick(body: &Body, number: u64, each: &[Each]) -> Option<Body> {
 }
 
 /// Returns the offsets of a batch's records, once its Raft proposal is stored. A duplicate gets the offset of the
-/// original record. `base` maps the id of a proposal to its first offset. Returns `None` if one of the proposals
-/// involved was not stored.
+/// original record. `base` maps the id of a proposal to its first offset. Returns `None` if a record, or the original
+/// of a duplicate, is in a proposal that was not stored.
 pub(super) fn place(each: &[Each], base: impl Fn(u64) -> Option<Offset>) -> Option<Placed> {
     let outcomes = each.iter().map(|each| match each {
         Each::Known(outcome) => Some(*outcome),

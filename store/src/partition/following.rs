@@ -215,7 +215,8 @@ impl Following {
         }
     }
 
-    /// Returns the earliest deadline: either that of a waiting caller, or the deadline for the leader's answer.
+    /// Returns the earliest of these times: a waiting caller's deadline, the deadline for the leader's answer, and the
+    /// time at which the stream is to be closed.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let flights = self.flights.iter().filter_map(|flight| flight.parcel.deadline());
         let silent = self.flights.front().map(|flight| flight.sent + SILENCE_MAX);

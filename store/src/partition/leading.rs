@@ -8,10 +8,10 @@
 //! A parcel is a batch of records, together with the callers that wait for an answer. A proposal is *settled* when its
 //! result is known. Proposals are settled in their order, and at most `PROPOSALS_MAX` are not settled at a time.
 //!
-//! A `Leading` lives for one Raft term. After a proposal that was refused, or whose result cannot be known, it proposes
-//! no more batches. When all proposals are settled, the refused batches go to the next leader, in their order. There is
-//! one exception. A leader whose lease runs out may refuse one batch and still store a later one. Passing the refused
-//! batch on would then break the order, so its callers are told that it is not stored.
+//! A `Leading` lives for one Raft term. It stops proposing batches once a proposal is refused or its result cannot be
+//! known. When all proposals are settled, the refused batches go to the next leader, in their order. There is one
+//! exception. A leader whose lease runs out may refuse one batch and still store a later one. Sending the refused batch
+//! to the next leader would then break the order, so its callers are told that it is not stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -266,8 +266,8 @@ impl Leading {
         };
         match placed {
             Some(placed) => parcel.placed(&placed),
-            // The batch (`parcel`) repeats a record of an earlier batch, and needs that record's offset for its answer.
-            // The offset is unknown, because storing the earlier batch failed.
+            // The batch (`parcel`) contains a duplicate of a record in an earlier batch. The reply would have to give
+            // the offset of the original record. That offset is unknown, because storing the earlier batch failed.
             None => parcel.refuse(&in_doubt("the leader of the partition changed")),
         }
         self.refuse_overtaken();

@@ -49,8 +49,8 @@ pub(super) struct Inbox {
     seat: Arc<Seat>,
 }
 
-/// Holds the partition's [`Leading`] (the object that stores records) while the partition's actor is idle. Callers can
-/// then store small batches in their own threads.
+/// Holds the partition's [`Leading`] (the object that stores records) while the partition's actor is idle. Tasks that
+/// submit records can then store small batches themselves, bypassing the actor.
 #[derive(Default)]
 struct Seat {
     /// The leader's state, which is needed to store records. The partition's actor puts it here while idle, so that

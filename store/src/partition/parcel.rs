@@ -89,8 +89,9 @@ impl Parcel {
 
     /// Joins batches (parcels) into one, in their order. Returns `None` if there are none.
     ///
-    /// Time gaps between the parcels are removed, because they may come from brokers whose clocks differ. A partition's
-    /// timestamps never go back, so such gaps would add up and push the timestamps into the future.
+    /// The timestamps of each parcel are shifted to follow directly after those of the previous parcel. Otherwise,
+    /// parcels from brokers whose clocks differ would leave gaps in time. A partition's timestamps never go back, so
+    /// such gaps would add up and push the timestamps into the future.
     pub(super) fn join(mut parcels: Vec<Self>) -> Option<Self> {
         if parcels.len() <= 1 {
             return parcels.pop();

@@ -1,15 +1,15 @@
 //! Deletes old records by age and by size, a whole segment at a time.
 //!
-//! The age of a segment is the time span that the later segments cover, according to the timestamps of their
-//! records. No clock is read, so a wrong clock deletes nothing, and all copies of a log agree about the age.
-//! In a log that gets no more records, no segment gets older.
+//! The age of a segment is not measured against the current time. It is the time span that the later segments cover,
+//! according to the timestamps of their records. So a wrong clock deletes nothing, and all copies of a log agree about
+//! the age. In a log that gets no more records, no segment gets older.
 //!
 //! Disk space is a limit too. All partitions together use only a part of the available space, so that the disk never
 //! stays full. If other programs take space, the limit is lowered only after an hour, because a file that fills the
-//! disk for a moment must not cause records to be deleted. But a disk can stay nearly full, for example when several
-//! brokers share it. After five minutes in that state, records are deleted at once. Even then, the records may still
-//! occupy a tenth of the disk, so that an endlessly growing file cannot displace all of them. Before the broker deletes
-//! records for lack of space, it compresses segments and gives a warning.
+//! disk for a moment must not cause records to be deleted. The exception is a disk that stays nearly full, for example
+//! because several brokers share it: then deletion begins after only five minutes. This early deletion stops when the
+//! records are down to a tenth of the disk, so that an endlessly growing file cannot displace all of them at once.
+//! Before the broker deletes records for lack of space, it compresses segments and gives a warning.
 //!
 //! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
 //! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
@@ -32,8 +32,8 @@ use crate::stats::Stats;
 /// can fill the rest of a small disk within seconds.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The age and size limits of each partition are applied once in this many disk space checks. That is often enough,
-/// because retention deletes whole segments, and a segment usually takes minutes to fill.
+/// The number of disk space checks between two runs of retention, which applies each partition's age and size limits.
+/// That is often enough, because retention deletes whole segments, and a segment usually takes minutes to fill.
 const LOOKS: u32 = 10;
 
 /// The part of the disk's available space that records may use, in percent. The rest is for the compression of a
@@ -44,8 +44,8 @@ const RECORDS_PERCENT: u64 = 80;
 /// the oldest records.
 const TOLD_PERCENT: u64 = 90;
 
-/// The number of retention runs in one hour. `Room` tracks the maximum available disk space over periods of this
-/// length.
+/// The number of retention runs in one hour. `Room` tracks the maximum available disk space for each hour, and counts
+/// these runs to tell when an hour is over.
 const ROUNDS_OF_ROOM: u32 = 360;
 
 /// Records are deleted to free space only after more than this many checks have found the disk nearly full. At one
@@ -75,8 +75,8 @@ impl Keeper {
     pub async fn run(self, stop: CancellationToken) {
         let mut is_told = false;
         // `room` tracks the most disk space that was recently available for records. At startup there are no
-        // measurements yet, so assume the whole disk: a low guess could delete records too early. A broker without
-        // records has nothing to lose, so it starts at 0.
+        // measurements yet, so assume the whole disk: a low guess could delete records too early. If the broker has no
+        // records, a low guess does no harm, so `room` starts at 0.
         let is_empty = self.partitions.iter().all(|p| p.log.bounds().end_offset.0 == 0);
         let mut room = self.disk_bytes.map(|bytes| Room::new(if is_empty { 0 } else { bytes }));
         let mut shortage = Shortage(0);
@@ -136,8 +136,8 @@ impl Keeper {
                 );
                 self.events.warn("retention", text);
             }
-            // Users must be warned before records are deleted. If this call has just given the warning (`!is_told`),
-            // deletion waits for the next call, a second later.
+            // Users must be warned before records are deleted. If `is_told` is false, the warning was given only in
+            // this call, so deletion waits for the next call, a second later.
             if !is_told || kept <= bytes_max {
                 return true;
             }

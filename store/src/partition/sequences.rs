@@ -35,8 +35,9 @@ use serde::{Deserialize, Serialize};
 /// from filling the memory. It is high enough, because a real cluster has at most thousands of producers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. They take 24 MiB.
-/// Even with [`PRODUCERS_MAX`] producers, each gets 64 runs, which is a minute of history at one new run per second.
+/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. This many runs take
+/// 24 MiB. Even with [`PRODUCERS_MAX`] producers, there is room for 64 runs per producer. That covers about a minute if
+/// a producer starts a new run every second.
 const RUNS_MAX: usize = 1 << 20;
 
 /// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.

@@ -331,7 +331,7 @@ impl Broker {
     ) -> impl Future<Output = Told> + Send + use<> {
         let mut builder = BodyBuilder::new();
         // A small batch may be stored by the caller's own thread, but a large one is sent to the mailbox of the
-        // partition's actor. To test both paths, batches of four records are made large with long keys.
+        // partition's actor. To test both paths, every batch that has four records gets long keys, which make it large.
         let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
         let begins_us = self.stamp.next_us(self.stamp.now_us());
         for (time_us, number) in (begins_us..).zip(&numbers) {

@@ -14,18 +14,18 @@ use tokio::time::sleep;
 use crate::partition::{Partition, Partitions};
 use crate::replication::ProposeError;
 
-/// How long a read waits for a leader's answer. This is enough for two elections. If no answer comes, for example
-/// because there is no majority to elect a leader, the read uses this broker's copy, which may be outdated. A read that
-/// returns before this timeout is never outdated.
+/// How long a read waits for the leader to confirm that this broker's copy of the log is up to date. This is enough for
+/// two elections. If no answer comes, for example because there is no majority to elect a leader, the read uses the
+/// copy anyway and may return outdated data. A read that returns before this timeout is never outdated.
 pub const READ_WAIT: Duration = Duration::from_secs(2);
 
-/// How long to wait for the answer of a partition's leader. Used for requests that can also be served without that
+/// How long a broker waits for a partition's leader to answer, if the broker can reply to its client even without that
 /// answer.
 pub(crate) const GLANCE_WAIT: Duration = Duration::from_secs(1);
 
-/// Waits until this broker's copies of these partitions have every record that any broker has committed. If the leader
-/// of a partition does not confirm this, the function returns after the full [`READ_WAIT`], and the read may see
-/// outdated data.
+/// Waits until this broker's copies of these partitions have every record that any broker has committed. If a
+/// partition's leader does not confirm that the copy is up to date, the function waits the full [`READ_WAIT`] and then
+/// returns anyway. The read that follows may then see outdated data.
 pub async fn before_reading<'a>(partitions: impl IntoIterator<Item = &'a Partition>) {
     let out_of_time = sleep(READ_WAIT);
     let asked = partitions.into_iter().map(|partition| partition.group().barrier(READ_WAIT));

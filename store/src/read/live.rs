@@ -104,7 +104,8 @@ impl Live {
     /// record that still has to be sent for another subscribed pattern.
     ///
     /// After reconnecting, a client may acknowledge a record that this connection has not sent yet. If the client has
-    /// only one pattern, delivery skips past that record, because the client has all earlier ones too.
+    /// only one pattern, it must already have all earlier records too, so delivery continues after the acknowledged
+    /// record.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
         let (at, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {

@@ -54,9 +54,9 @@ impl TopicFilter {
         self.only.as_ref().and_then(|only| std::str::from_utf8(only.needle()).ok())
     }
 
-    /// Whether the encoded records in `body` may include a wanted topic. If only one topic is wanted, the bytes are
-    /// searched for its name. This works because a batch contains the full name of each of its topics. Otherwise the
-    /// result is always true.
+    /// Whether the encoded records in `body` may include a wanted topic. The result is always true unless exactly one
+    /// topic is wanted. In that case the bytes are searched for its name, which works because a batch contains the full
+    /// name of each of its topics.
     fn may_be_in(&self, body: &[u8]) -> bool {
         self.only.as_ref().is_none_or(|only| only.find(body).is_some())
     }

@@ -1,8 +1,8 @@
 //! Reads the records of a time span, which it finds through the log's indexes of times and topics.
 //!
-//! Reading begins at the first record that was received within the span, and skips blocks without a wanted topic.
-//! It stops at the end of the span, or at the caller's limit on bytes. So a query that is too large for one read
-//! gets only a part of the records. The result says that it is incomplete.
+//! Reading begins at the first record that was received within the span, and skips blocks without a wanted topic. It
+//! stops at the end of the span, or at the caller's limit on bytes. If it stops at the limit, the caller gets only some
+//! of the records, and the result is marked as incomplete.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -139,8 +139,9 @@ fn walk_stretch(
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let came_in_us = when.came_in_us(base_offset, first_time_us);
             // `came_in_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
-            // arrival time was estimated. Timestamps never decrease within `stretch`, so all its remaining batches get
-            // the same estimate. So if the estimate is before `span`, the search can stop.
+            // arrival time was estimated. `stretch` is a part of the log in which timestamps never decrease. Its
+            // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
+            // `span`, none of them is wanted.
             let is_before = came_in_us < first_time_us && came_in_us < span.start;
             if is_before || came_in_us >= span.end {
                 return Ok(true);

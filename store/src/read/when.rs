@@ -25,8 +25,9 @@ pub struct Stretch {
     pub from: Offset,
     /// The offset after the last record of this part of the partition.
     pub end: Offset,
-    /// An upper bound on the time at which these records were received. They arrived before all later parts of the
-    /// partition, so this is the earliest start time of those parts, and at most the current time.
+    /// An upper bound on the time at which the records of this part were received. They arrived before any later part
+    /// of the partition began. So the bound is the earliest start time of the later parts, or the current time if that
+    /// is earlier.
     over_us: u64,
 }
 
@@ -47,8 +48,8 @@ impl<'a> When<'a> {
     /// Returns the parts of the partition in which timestamps never decrease, in order.
     pub fn stretches(&self) -> &[Stretch] {
         self.stretches.get_or_init(|| {
-            // The records in one part of the log were received before any later part began. So the loop goes backwards,
-            // and keeps the earliest start time of the later parts in `over_us`.
+            // `over_us` is the latest time at which a part's records can have been received: the earliest start time of
+            // all later parts. To compute it, the loop goes through the parts backwards.
             let (mut end, mut over_us) = (Offset(u64::MAX), self.now_us);
             let mut stretches: Vec<_> = (self.partition.log.times().into_iter().rev())
                 .map(|Times { from, begin_us }| {

@@ -187,8 +187,8 @@ impl Alone {
         order.index += 1;
         order.offset = Offset(order.offset.0 + u64::from(records));
         drop(order);
-        // If the entry is already synced, apply it here. Otherwise a background task applies it: once `is_here` is
-        // false, the end of the sync wakes that task.
+        // If the entry is already synced, apply it here. Otherwise a background task applies it later. Setting
+        // `is_here` to false tells the callback `done` to wake that task when the sync ends.
         is_here.store(false, Ordering::SeqCst);
         if self.synced.load(Ordering::SeqCst) > index {
             self.apply();

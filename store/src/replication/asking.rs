@@ -130,7 +130,7 @@ impl Group {
         Ok(wire::encode_index(self.applied()))
     }
 
-    /// Answers another broker's request for the last committed entry. That broker sends the request in
+    /// Answers another broker's request for the last committed entry. The other broker's side of this exchange is
     /// [`Self::barrier`].
     pub(super) async fn answer_barrier(&self) -> Result<Bytes, PeerError> {
         let confirmed = self.confirm().await;

@@ -361,7 +361,8 @@ impl Group {
     }
 
     /// Proposes an entry. A caller's entries are appended in the order in which it proposes them. An entry is appended
-    /// only if this broker still leads in `term`, so no entry that is unknown to the caller can precede it in the log.
+    /// only if this broker still leads in `term`. This ensures that no other leader has added entries in the meantime
+    /// without the caller's knowledge.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -458,8 +459,8 @@ impl Group {
         GroupStatus { leader: self.role().leader(self.peers.me()), failed }
     }
 
-    /// Stops the group. It accepts no more entries, writes those that it has accepted, and writes its state to a
-    /// checkpoint, so that the next start reads almost nothing.
+    /// Stops the group. It accepts no more entries, and writes those that it has accepted. It then writes its state to
+    /// a checkpoint, so that the next start has almost no entries to replay.
     ///
     /// # Errors
     /// When the checkpoint cannot be written. The log is complete all the same.

@@ -39,9 +39,10 @@ impl LogStore {
         Self { log, state, terms }
     }
 
-    /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft
-    /// usually does this itself. But it does not if the log ends with uncommitted entries from a later term than the
-    /// snapshot's last entry. Those entries would stay, and no entry could be appended after them.
+    /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft does
+    /// this itself, except in one case: the log ends with uncommitted entries whose term is higher than that of the
+    /// snapshot's last entry. Without this function, those entries would stay, and no entry could be appended after
+    /// them.
     pub(super) async fn finish_install(&mut self) -> io::Result<()> {
         match self.state.is_ahead_of_log() {
             Some(place) => self.purge(place.log_id).await,
@@ -94,7 +95,8 @@ impl LogStore {
             .collect())
     }
 
-    /// Returns the term of the entry before `index`. An unreadable entry at `index` has at least this term.
+    /// Returns the term of the entry before `index`. If the entry at `index` is unreadable, this is a lower bound for
+    /// its term, because terms never decrease.
     fn term_before(&self, index: u64) -> io::Result<u64> {
         let bounds = self.log.bounds();
         match (index.checked_sub(1), bounds.purged) {

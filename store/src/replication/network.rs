@@ -40,7 +40,7 @@ use super::types::{LogId, Snapshot, Types, Vote};
 use super::wire;
 
 /// How long a follower may take to acknowledge entries. The limit is far above the time that a healthy disk needs for a
-/// sync, yet no longer than a few Raft elections take.
+/// sync, but does not exceed the duration of a few Raft elections.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a call waits for the answer to one message. openraft's own limit is one heartbeat interval. That
@@ -252,8 +252,8 @@ type Owed = Arc<Mutex<VecDeque<Option<LogId>>>>;
 
 /// Converts a follower's answers to the form that openraft expects. If an answer is due and the follower is silent for
 /// [`ANSWER_WAIT`], the stream ends with an error. When several messages in a row end at the same log entry, their
-/// answers look alike. Only the last of these answers is passed on, because openraft could mistake an earlier one for
-/// it.
+/// answers look alike. Only the last of these answers is passed on. openraft could mistake an earlier one for the
+/// answer to the last message.
 fn watched(
     answers: Answers,
     owed: Owed,

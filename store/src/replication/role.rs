@@ -64,8 +64,9 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
     });
 }
 
-/// Whether this broker's last change of role is complete. openraft publishes such a change first in `server` and later
-/// in `metrics`. Once it is complete, the caller need only watch `server`, which changes far less often.
+/// Whether this broker's last change of role is complete. openraft publishes a change of role first in `server` and
+/// later in `metrics`. The change is complete when both show it. After that, the caller need only watch `server`, which
+/// changes far less often.
 fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
     metrics.running_state.is_ok()
         && (metrics.state, metrics.current_leader) == (server.state, server.current_leader)

@@ -9,11 +9,12 @@
 //! purged ≤ checkpoint ≤ applied ≤ committed ≤ the log's end
 //! ```
 //!
-//! openraft uses a snapshot for two purposes. First, a snapshot allows a purge: it names the last entry that retention
-//! may drop ([`StateMachine::allow_purge`]), or the last applied entry if no purge was allowed. Second, it replaces
-//! purged entries when a copy on another broker needs them. It then holds the state directly after the entry that it
-//! names, never a later state, because the copy applies all entries that follow. A machine that can return an earlier
-//! state does so ([`Machine::snapshot`]). For any other machine the snapshot holds the current state.
+//! openraft uses a snapshot for two purposes. First, openraft purges the log only up to the entry that the snapshot
+//! names. So the snapshot names the last entry that retention may drop ([`StateMachine::allow_purge`]), or the last
+//! applied entry if no purge was allowed. Second, the snapshot is sent to another broker that needs entries which are
+//! already purged. That broker applies all entries after the named one, so the snapshot must hold the state directly
+//! after the named entry, never a later state. Some machines can reconstruct such an earlier state
+//! ([`Machine::snapshot`]). For the other machines, the snapshot holds the current state.
 
 use std::io;
 use std::sync::Arc;
@@ -225,8 +226,8 @@ impl StateMachine {
         join(&head, &self.machine.checkpoint()?)
     }
 
-    /// Returns the snapshot that covers everything up to `place`. If the state machine cannot return an earlier state,
-    /// the snapshot covers all applied entries instead.
+    /// Returns the snapshot that covers everything up to `place`. If the state machine cannot provide its state as of
+    /// `place`, the snapshot covers all applied entries instead.
     fn snapshot_at(&self, progress: &Progress, place: AppliedUpTo) -> io::Result<Snapshot> {
         let (meta, bytes) = match (self.machine.snapshot(place.end), progress.applied) {
             (Some(state), _) => {
@@ -422,7 +423,8 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
         let mut progress = self.progress.lock();
         let now = progress.applied.map(|log_id| AppliedUpTo { log_id, end: progress.next_offset });
         let Some(place) = progress.purge_allowed.take().or(now) else {
-            // No entry is applied yet. The snapshot covers no entries, so openraft cannot purge any because of it.
+            // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
+            // purge anything.
             let snapshot = self.encode(&progress)?.into();
             return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
         };

@@ -18,12 +18,13 @@ use openraft::vote::RaftVote as _;
 
 use super::types::Vote;
 
-/// The maximum amount by which the Raft term in a message may exceed this broker's own term in that Raft group. At one
-/// election a second, it would take half a year to get that far ahead.
+/// The maximum amount by which the Raft term in a message may exceed this broker's own term in that Raft group. A real
+/// term never exceeds this limit: even at one election a second, it would take half a year to get that far ahead.
 const LEAP_MAX: u64 = 1 << 24;
 
-/// An impossibly high Raft term in a stored vote is reset to this much above the term of the last log entry. The margin
-/// covers elections held since that entry: one a second for twelve days.
+/// If the stored vote has an impossibly high Raft term, that term is reset to the last log entry's term plus this
+/// margin. The margin allows for elections held since that entry. It is enough for one election a second for twelve
+/// days.
 const RESERVE: u64 = 1 << 20;
 
 /// The error for a message with a Raft term that is impossibly high.

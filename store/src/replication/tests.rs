@@ -103,8 +103,9 @@ impl PeerTransport for Refused {
         _ttl: Duration,
     ) -> BoxFuture<'static, Result<Answers, PeerError>> {
         if self.0.fetch_add(1, Ordering::SeqCst) >= TOO_OFTEN {
-            // The leader has retried too often, so the test has failed. Stop the retries, or the test
-            // would never end: the paused clock advances only while no task is busy.
+            // The leader has retried too often, so the test has failed. Stop the retries by never answering. Otherwise
+            // the test would never end, because tokio's paused clock does not advance while the leader is busy
+            // retrying.
             return pending().boxed();
         }
         ready(Err(PeerError::Unreachable("refused".to_owned()))).boxed()

@@ -26,7 +26,8 @@ impl Expiry {
         self.0.unwrap_or(Duration::MAX)
     }
 
-    /// Returns the grace period: the extra time between a disconnected consumer's expiry and its deletion.
+    /// Returns the grace period: how long a disconnected consumer's positions are still kept after the expiry time has
+    /// passed.
     pub fn grace(self) -> Duration {
         (self.after() / 2).min(GRACE_MAX)
     }
@@ -77,9 +78,9 @@ impl Overdue {
 mod tests {
     use super::*;
 
-    /// Runs expiry checks on one consumer, and returns the first hour at which it has expired. Each check is a pair:
-    /// its hour, and the time of the consumer's last connection. The time is `None` if the consumer was connected
-    /// recently.
+    /// Runs expiry checks on one consumer, and returns the hour of the first check that finds the consumer expired.
+    /// Each item of `checks` is a pair: the hour of the check, and the time of the consumer's last connection. That
+    /// time is `None` if the consumer was connected too recently to expire.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = Expiry(Some(Duration::from_hours(30 * 24))).grace();
         let (mut overdue, mut previous) = (Overdue::default(), 0);

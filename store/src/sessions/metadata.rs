@@ -325,8 +325,9 @@ impl Metadata {
     }
 
     fn announce(&mut self, broker: u64, info: BrokerInfo) {
-        // AKLight's first release supported only one broker and stored no list of brokers. So if the list is empty
-        // (`is_first`), the broker that announces itself is added to it.
+        // Normally only a broker that is already in the list of brokers is accepted. But AKLight's first release
+        // supported only one broker and stored no such list. So if the list is empty (`is_first`), the broker is added
+        // to it.
         let is_first = self.brokers.is_empty() && self.retired.is_empty();
         match self.brokers.get_mut(&broker) {
             Some(known)

@@ -121,8 +121,8 @@ impl Drop for Connected {
     }
 }
 
-/// How many acknowledgements from consumers this broker has made durable. If it cannot store the remaining
-/// acknowledgements, this also holds the error.
+/// How many acknowledgements from consumers this broker has made durable (`count`). If the broker cannot store the
+/// remaining ones, `failed` holds the error.
 #[derive(Debug, Clone, Default)]
 struct Durable {
     count: u64,

@@ -6,8 +6,8 @@
 //! - Browsers say in `Sec-Fetch-Site` whether a request comes from a page of another site. Such requests are
 //!   refused, even for a plain `<img>`. Browsers send this header only to `https` addresses and to
 //!   `localhost`.
-//! - Browsers name the page's `Origin` in every POST. The `Origin` must equal the `Host`. A known name of
-//!   the broker is also accepted, because a reverse proxy may replace the `Host`.
+//! - Browsers name the page's `Origin` in every POST. The `Origin` must equal the `Host` or be a known name of the
+//!   broker. The second case is needed because a reverse proxy may replace the `Host`.
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are refused. The broker accepts
 //!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, and
@@ -16,8 +16,9 @@
 //!   preflight request. The exception is a custom metric, which scripts may send as a bare number. Browsers
 //!   send the `Origin` with such a request too, so a page of another site is still refused.
 //!
-//! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The files of the broker's own
-//! web page contain no data, so every client can get them. This lets the page show what is refused and why.
+//! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The files of the broker's own web page are
+//! exempt from the checks, because they contain no data. So the page loads even if its requests for data are refused,
+//! and can show the reason.
 //!
 //! This is not authentication. Every client that can connect to the port may read and change data.
 
@@ -74,9 +75,9 @@ impl Guard {
         if let Some(origin) = text(header::ORIGIN) {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
-            // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So an origin listed in
-            // `--http-hosts` is accepted too. So is a host name that no attacker can own (`knows`), if `Sec-Fetch-Site`
-            // confirms that the request is not from another site.
+            // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So two other kinds of origin are
+            // accepted. The first is a name listed in `--http-hosts`. The second is a name that no attacker can own
+            // (`knows`); it is accepted only if `Sec-Fetch-Site` confirms that the request is not from another site.
             let is_own = from.eq_ignore_ascii_case(host)
                 || self.is_named(name)
                 || site.is_some() && self.knows(name);

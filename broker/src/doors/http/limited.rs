@@ -44,8 +44,8 @@ pub(super) const STREAMS_MAX: usize = 32;
 pub const CONNECTIONS_MAX: usize = REQUESTS_MAX + STREAMS_MAX;
 
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
-/// only milliseconds and they can reconnect. An event stream may last longer: it is closed only if its client reads
-/// nothing for this long.
+/// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
+/// its client reads nothing for this long.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 
 /// Each kind of request has a limit on how many may run at once. A request over the limit waits this long for its turn,
@@ -100,8 +100,8 @@ pub(super) async fn wait_turn(
             .into_response()
     };
     // While the request waits, the broker may evict its connection to make room for another client
-    // (`lease.place.lost()`). The request must then be ended here. hyper would not notice the eviction, because it does
-    // not use the socket until it has handled the requests already received.
+    // (`lease.place.lost()`). The request must then be ended here, because the HTTP library (hyper) notices an eviction
+    // only when it uses the socket. It does not use the socket until it has handled the requests already received.
     let place = tokio::select! {
         place = places.wait(lease.from()) => place,
         () = sleep(TURN_WAIT) => return busy(),

@@ -100,13 +100,14 @@ impl Answers {
                 }
             }
             // After a SUBSCRIBE, records are held back until the command queue is empty, because more SUBSCRIBEs may
-            // follow. Serving the patterns one by one would give a persistent consumer its unacknowledged records out
-            // of offset order.
+            // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
+            // unacknowledged records in offset order.
             if !self.live.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
                 behind = self.push_aside().await;
-                // A subscriber that is far behind must not keep other tasks waiting. A subscriber that has caught up
-                // does not yield, because its records would wait in the buffer meanwhile.
+                // If the subscriber is far behind, this task yields, so that the long catch-up does not keep other
+                // tasks waiting. Otherwise it does not yield, because that would delay the records in the output
+                // buffer.
                 if behind {
                     tokio::task::yield_now().await;
                 }
@@ -170,7 +171,8 @@ impl Answers {
                 pushed.more
             }
             Err(error) => {
-                // The subscriptions keep their position in the log, so the read is tried again after the next commit.
+                // Reading the log failed. The subscriptions keep their position, so the read is tried again after the
+                // next commit.
                 store.events().error("read", error.to_string());
                 false
             }

@@ -178,8 +178,8 @@ mod tests {
             let (mut expect, mut base) = (Vec::new(), 0);
             for (nth, records) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
-                    // Each pattern is subscribed before batch 0 and again before batch `from`. It may have been
-                    // unsubscribed in between, so this tests resubscribing in the middle of the log.
+                    // The test subscribes to each pattern before batch 0, and again before batch `from`. It may
+                    // unsubscribe in between. This covers a client that resubscribes in the middle of the log.
                     if *from == nth || nth == 0 {
                         live.subscribe(pattern, vec![Offset(*start)]);
                     }

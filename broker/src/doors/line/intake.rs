@@ -22,8 +22,8 @@ use crate::places::Place;
 const READ_BYTES: usize = 64 << 10;
 
 /// The maximum number of bytes in one read. The read buffer grows up to this size as long as every read fills it. Large
-/// reads are cheaper, because the records of one read become one entry in each partition's log. The overhead of an
-/// entry equals the cost of a few hundred records.
+/// reads are cheaper, because the records of one read become one entry in each partition's log. Fewer entries save much
+/// time, because the fixed cost of one entry equals the cost of a few hundred records.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// The minimum size, in bytes, of a connection's memory budget for requests that are not answered yet. When the budget
@@ -41,8 +41,8 @@ pub type Reading = Box<dyn AsyncRead + Send + Sync + Unpin>;
 pub(super) enum Work {
     /// Records that are being stored.
     Produced(ProducedRun),
-    /// A command that is executed when its turn comes, kept as its line. The line was already decoded once, so it is
-    /// valid.
+    /// The protocol line of a command that waits to be executed. The line is known to be valid, because it was already
+    /// decoded once.
     Command(Bytes),
     /// A refused line.
     Refused(WireError),
@@ -150,8 +150,8 @@ impl Intake {
             self.long_line = Some(place);
         }
         if self.long_line.is_some() {
-            // Only a few connections may receive a long line at the same time. So the read gets a timeout (`patience`),
-            // or a client that stalls in the middle of its line would block the others.
+            // Only a few connections may receive a long line at the same time. Without a timeout on the read
+            // (`patience`), a client that stalls in the middle of its line would block the others.
             patience = self.door.limits.stalled_max;
         }
         let buffer = self.cutter.buffer();

@@ -45,9 +45,9 @@ pub use outbox::Writing;
 /// clients send long lines, but without a limit many incomplete lines could exhaust the memory.
 const LONG_LINES_BYTES: usize = 128 << 20;
 
-/// Only a limited number of connections may receive a long line at once. A connection that takes longer than this may
-/// be closed to make room for a waiting one. It may be closed sooner if its IP address uses more than a fair share of
-/// these connections.
+/// The time that a client gets to finish sending a long line. Only a limited number of clients may send one at once, so
+/// after this time the connection may be closed to make room for a waiting client. It may be closed sooner if its IP
+/// address has more than a fair share of the connections that send long lines.
 const LONG_LINE_MIN: Duration = Duration::from_secs(5);
 
 /// The state that all connections share.
@@ -58,8 +58,8 @@ pub struct LineDoor {
     lines: Arc<SharedLines>,
     /// The permits for long lines. A connection needs a permit once it has received 64 KiB of an unfinished line, and
     /// keeps the permit until the line is complete. This limits the memory of all long lines to about
-    /// [`LONG_LINES_BYTES`]. There are always at least two permits. Two lines always fit, because `--max-line` can be
-    /// at most half of that memory limit.
+    /// [`LONG_LINES_BYTES`]. There are always at least two permits. This minimum cannot exceed the memory limit,
+    /// because `--max-line` is at most half of that limit.
     long_lines: Arc<Places>,
 }
 

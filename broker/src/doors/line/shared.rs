@@ -27,8 +27,9 @@ use parking_lot::Mutex;
 
 use super::outbox::make_room;
 
-/// The maximum size of the cached lines of all partitions together, in bytes. This is enough for several
-/// socket reads from a fast producer. A subscriber that keeps up is never further behind than that.
+/// The maximum size of the cached lines of all partitions together, in bytes. This is enough for the records of several
+/// socket reads from a fast producer. A subscriber that keeps up lags by no more than that, so it finds its lines in
+/// the cache.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of batches whose lines are cached, even if the batches are small. The limit is low,
@@ -82,8 +83,8 @@ impl BatchLines {
         self.lines.iter().map(|(_, topic)| *topic)
     }
 
-    /// Each line refers to its topic by a numeric id, which is valid only within one table of topics. Returns the id of
-    /// that table.
+    /// Returns the id of the table that assigned numbers to the topics of these lines. A topic's number is valid only
+    /// within that table.
     pub const fn numbering(&self) -> u64 {
         self.numbering
     }

@@ -34,9 +34,9 @@ use tonic::codegen::Service;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_EVERY, SILENCE_MAX, STREAM_WINDOW};
 
-/// The time limit for resolving a host name. Connecting to one of its addresses has a separate limit of the
-/// same length. A longer wait is not useful: the kernel retransmits a lost first packet only after a second,
-/// and by then a new attempt is better.
+/// The time limit for each of two steps: resolving a host name, and connecting to one of its addresses. A longer limit
+/// is not useful. If the first packet of a connection is lost, the kernel retransmits it only after a second, and by
+/// then it is better to start a new attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of bytes of a stream that are buffered before they are sent.

@@ -57,8 +57,8 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// noticed by the first message after a long pause.
 const PING_EVERY: Duration = Duration::from_secs(10);
 
-/// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data,
-/// which never arrives if the other machine has lost power or the network is cut.
+/// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data. That
+/// acknowledgement never arrives if the other machine has lost power or the network is cut.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

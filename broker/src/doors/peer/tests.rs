@@ -362,8 +362,8 @@ async fn a_dead_broker_is_told_at_once_and_a_new_one_is_found_at_once() {
         assert!(ask(&transport, &peer, say("hello")).await.is_ok());
         let address = broker.kill().await;
         let gone = async {
-            // The first message may still use the old connection to the killed broker, and then fails with another
-            // error than "refused". So the test sends several. Each must fail before its time limit expires.
+            // The first message may still use the old connection to the killed broker, and its error is then not
+            // "refused". So the test sends several messages. Each must fail before its time limit expires.
             let mut why = String::new();
             for _ in 0..10 {
                 why = unreachable(ask(&transport, &peer, say("hello")).await);

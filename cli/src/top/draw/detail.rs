@@ -33,8 +33,8 @@ const WIDTH_LONG: u16 = 130;
 /// metric's name, and the right label is the metric's highest value.
 const BESIDE_GLYPHS: usize = 11;
 
-/// The longest time between two points that a chart still connects with a line. The first limit applies
-/// to samples, and the second to means per minute (rollups).
+/// A chart connects two points with a line only if they are at most this far apart in time. The first limit applies to
+/// samples, and the second to means per minute (rollups).
 const SAMPLE_GAP_MS: u64 = 15_000;
 const ROLLUP_GAP_MS: u64 = 180_000;
 

@@ -13,8 +13,8 @@
 //! offsets too.
 //!
 //! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition is kept. However
-//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant for the offsets of each partition:
-//! durable ≤ on the way ≤ queued. A state in which the partition has no offset is left out of this comparison.
+//! quickly the caller acknowledges, only one batch is sent per round trip. Invariant: a partition has at most one
+//! offset in each stage of the diagram, and the offsets that it has satisfy durable ≤ on the way ≤ queued.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ pub(super) struct Acks {
     on_the_way: Batch,
     durable: BTreeMap<PartitionId, Offset>,
     /// For each partition, the highest offset that was received before the broker had answered every SUBSCRIBE. Offsets
-    /// up to this one are not acknowledged, because older records may still be to come. This also applies after a
-    /// reconnection, because the caller may acknowledge a record late.
+    /// up to this one are not acknowledged, because older records may still be to come. The map is kept across
+    /// reconnections, because the caller may acknowledge a record from an earlier connection.
     ran_ahead: BTreeMap<PartitionId, Offset>,
 }
 

@@ -120,9 +120,9 @@ impl Subscription {
         self.shared.acks.lock().durable().clone()
     }
 
-    /// Sends the queued acknowledgements, waits until they are durable, and ends the session. Returns false
-    /// if there is no connection or the broker does not reply in time. In that case, the unacknowledged
-    /// records will be delivered again.
+    /// Sends the queued acknowledgements, waits until they are durable, and ends the session. Returns false if there is
+    /// no connection or the broker does not reply in time. In that case, records whose acknowledgements were not stored
+    /// will be delivered again.
     pub async fn close(mut self) -> bool {
         self.events.close();
         // An error means that the task has already ended.

@@ -31,9 +31,10 @@
 //! the message is tried again until it reaches its maximum age. The pauses between attempts double up to
 //! a limit.
 //!
-//! If a delivery service cannot be asked whether it has a message, the message is sent again under the same reference
-//! (Send instead of Ask). The pauses before these attempts double without a limit, because a receiver that accepts
-//! messages but answers slowly may get another copy with each attempt. There are about ten attempts in half an hour.
+//! Some delivery services cannot be asked whether they have a message. For them, Send takes the place of Ask: the
+//! message is sent again under the same unique name (its reference). A receiver that accepts messages but answers
+//! slowly may get another copy with each attempt. To keep the copies few, the pauses before these attempts double
+//! without a limit. There are about ten attempts in half an hour.
 
 use std::time::Duration;
 

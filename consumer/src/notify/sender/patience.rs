@@ -38,8 +38,9 @@ pub struct Patience {
 
 impl Default for Patience {
     /// Returns timeouts and retry delays that suit alerts to people. An alert should arrive within seconds, or within a
-    /// few minutes by a fallback channel. After an outage of up to half an hour, it should arrive within a minute.
-    /// These values do not bind Twilio, which may hold an accepted message for up to four hours.
+    /// few minutes by a fallback channel. If a delivery service is down for up to half an hour, the alert should arrive
+    /// within a minute of the service's recovery. It can still arrive later, because Twilio may hold a message for up
+    /// to four hours after accepting it.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),

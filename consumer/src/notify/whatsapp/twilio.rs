@@ -1,9 +1,9 @@
 //! A client for Twilio's Messages resource: sends messages, looks them up and asks for their status.
 //!
-//! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many
-//! requests), code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is
-//! permanent, because Twilio advises against handling each error code separately. After a timeout or an incomplete
-//! reply, the result is unknown.
+//! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many requests),
+//! code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is treated as
+//! permanent, whatever its error code, because Twilio advises against handling each code separately. After a timeout or
+//! an incomplete reply, the result is unknown.
 
 use std::time::Duration;
 
@@ -83,7 +83,8 @@ impl Twilio {
         patience: &Patience,
         clock: SharedClock,
     ) -> Result<Self, SettingsError> {
-        // Twilio does not redirect. The client follows no redirects, so that the token is never sent to another server.
+        // The client follows no redirects, so that the token is never sent to another server. This restriction does no
+        // harm, because Twilio does not use redirects.
         let http = client(patience).map_err(SettingsError::Http)?;
         Ok(Self { http, settings, clock })
     }

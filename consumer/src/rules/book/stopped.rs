@@ -27,8 +27,8 @@ const PART_GONE_AFTER_MS: u64 = 30_000;
 const SAMPLES_MISSED: u32 = 3;
 
 impl Book {
-    /// When an alert about missing samples is firing for a machine or container, ends the threshold alerts of its
-    /// topics that no longer receive samples.
+    /// Ends the threshold alerts of topics that no longer receive samples. This applies only to the topics of a machine
+    /// or container for which an alert about missing samples is firing.
     pub(super) fn end_silent(
         &mut self,
         now_ms: u64,
@@ -50,9 +50,9 @@ impl Book {
         self.end_thresholds("", is_silent, has_stopped, now_ms, verdicts);
     }
 
-    /// Called for a sample of `topic`. Ends the threshold alerts of related topics that have fallen silent. For a
-    /// container's `state` topic, these are the container's other metrics. For a machine's `disk` topic, they are the
-    /// machine's file systems.
+    /// Called when `topic` receives a sample. If a related topic no longer receives samples, ends that topic's
+    /// threshold alerts. The topics related to a container's `state` topic are the container's other metrics. Those
+    /// related to a machine's `disk` topic are the machine's file systems.
     pub fn end_stopped(&mut self, topic: &Topic, now_ms: u64) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         if let Some(begin) = parts(topic) {

@@ -11,9 +11,9 @@ use super::Reading;
 const INTERVALS_MISSED: u64 = 3;
 
 /// If two consecutive samples meet a rule's condition and are at most this many milliseconds apart, the condition is
-/// assumed to hold between them too. A longer gap interrupts the condition, because the values within it are unknown.
-/// If the rule's duration `for` is longer than this constant, gaps of up to that duration are allowed. Samples are
-/// usually much less than a minute apart.
+/// assumed to hold between them too. A longer gap interrupts the condition, because the values within it are unknown. A
+/// minute is usually enough, because samples are much closer together. The allowed gap is raised to the rule's duration
+/// `for`, or to `INTERVALS_MISSED` sampling intervals, if either is longer.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.

@@ -186,7 +186,8 @@ fn whether_an_end_was_asked_for_is_known_when_the_engine_has_forgotten_it() {
         scene.take(News::Lost("it does not answer".to_owned()));
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
-        // The producer must also know this after its own restart, as when the whole machine is restarted.
+        // Now the producer itself restarts, as it does when the whole machine is restarted. It must still know whether
+        // the container failed.
         scene.restart();
         scene.seen(ended(3), None);
         assert_eq!(state(scene.tick()), failed);
@@ -463,8 +464,8 @@ fn a_clock_that_is_set_back_silences_nobody() {
     take(&mut scene, News::Seen(Box::new(running(ID, "web")), None), hour(1));
     let told = take(&mut scene, News::Seen(Box::new(ended(3)), None), hour(2));
     assert_eq!(events(&told), ["die"]);
-    // The test sets the wall clock back by an hour, and lets half a minute pass. Events and `info` records must still
-    // be sent.
+    // The test sets the wall clock back by an hour, and lets half a minute pass, after which the producer no longer
+    // ignores events that look old. Events and `info` records must still be sent.
     let happening = Happening { action: Action::Start, ts_ms: 33_000 };
     let started = News::Seen(Box::new(restarted(0)), Some(happening));
     assert_eq!(events(&take(&mut scene, started, at(33))), ["start"]);
@@ -656,7 +657,8 @@ fn a_network_is_of_the_container_that_made_it_whatever_was_asked_for() {
     let mut scene = Scene::new(Filter::default());
     let dev = " eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
     // The test sets up two network namespaces: the machine's (process 1) and a separate one (process 5). The producer
-    // identifies a namespace by the inode of `net/dev`, so a hard link to that file puts another process into it.
+    // identifies a namespace by the inode of `net/dev`, so the test adds a process to a namespace by creating a hard
+    // link to that file.
     scene.tree.put("/proc/1/net/dev", dev);
     scene.tree.put("/proc/5/net/dev", dev);
     let mut put = |name: &str, pid: i32, network_mode: &str, space: i32| {

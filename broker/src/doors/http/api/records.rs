@@ -138,8 +138,8 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     Ok(answer)
 }
 
-/// If there are more than `max` records, sorts them by time and keeps only the newest `kept` records. If
-/// `max` equals `kept`, the records are always sorted.
+/// Sorts the records by time and keeps only the newest `kept` of them. To avoid frequent sorting, a caller can pass a
+/// `max` above `kept`. The call then does nothing until there are more than `max` records.
 fn keep_newest(piece: &mut Vec<(RecordPosition, Vec<u8>)>, max: usize, kept: usize) {
     if piece.len() > max || max == kept {
         piece.sort_unstable_by_key(|(place, _)| *place);
