@@ -314,6 +314,20 @@ fn subscribers_get_what_matches_from_then_on_and_once() {
 }
 
 #[test]
+fn a_subscriber_that_lags_may_end_its_last_subscription() {
+    let (_folder, broker) = broker();
+    let (mut consumer, mut producer) = (broker.connect(), broker.connect());
+    assert!(consumer.ask("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    // The backlog needs many reads of the log, so the subscriber still lags when its UNSUBSCRIBE is processed.
+    let record = format!("PRODUCE|t|k|{}", "x".repeat(30_000));
+    for _ in 0..100 {
+        assert!(producer.ask(&record).starts_with("ACK|"));
+    }
+    consumer.send("SUBSCRIBE|t\nPING|first\nUNSUBSCRIBE|t\nPING|last");
+    while consumer.line().expect("the connection stays open") != "PONG|last" {}
+}
+
+#[test]
 fn a_persistent_consumer_goes_on_where_it_acknowledged() {
     let (folder, broker) = broker();
     let mut producer = broker.connect();

@@ -99,6 +99,8 @@ impl Answers {
                     }
                 }
             }
+            // A client that has ended its last subscription no longer lags. Otherwise this task would never wait again.
+            behind &= !self.live.is_empty();
             // After a SUBSCRIBE, records are held back until the command queue is empty, because more SUBSCRIBEs may
             // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
             // unacknowledged records in offset order.
