@@ -371,8 +371,8 @@ impl<'a> Entries<'a> {
             return;
         }
         let expected = match (self.next, self.last) {
-            // A log that was never purged must begin at offset 0. If this file is named as a log's first segment, any
-            // Raft index is accepted as the first. If it has another name, the first index must be 0.
+            // A log that was never purged must begin at offset 0. The file name `SegmentName::BEGIN` does not state a
+            // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
             (None, None) if self.found.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
                 let is_begin = name == Some(SegmentName::BEGIN);

@@ -12,8 +12,8 @@ use support::*;
 
 const FIRST: &str = "00000000000000000000.log";
 
-/// The file name of the first segment of a log that was purged up to entry 5 before it had any
-/// record.
+/// The name of a segment that begins at offset 0 and at entry 6. A log has such a segment if entries 0 to 5 were purged
+/// and none of them held a record.
 const FIRST_BEHIND_5: &str = "00000000000000000000-00000000000000000006.log";
 
 /// Returns `count` batches. Each has 2 records, except for one blank entry. About six batches fit into a

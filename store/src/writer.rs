@@ -120,8 +120,9 @@ impl Writer {
     /// Adds a record. Returns the partition that its key selects.
     ///
     /// # Errors
-    /// When a name is too long, or the record has a new topic and the partition has reached its limit of topics. Also
-    /// when the record has headers, and [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
+    /// When the topic or the producer's id is too long, or the record has a new topic and the partition has reached its
+    /// limit of topics. Also when the record has headers, and [`Access::allow_headers`](crate::Access::allow_headers)
+    /// has not succeeded.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         let partitioner = &self.store.partitions.partitioner;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::{Condvar, Mutex};
 
-/// Whether the threads that load the CPU work or rest.
+/// The phase of the threads that load the CPU: they are either working or resting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Work,

@@ -61,7 +61,7 @@ impl Crowd {
     /// each record once.
     ///
     /// # Errors
-    /// When the system fails or loses a record.
+    /// When the measured system fails or loses a record.
     pub fn run(&mut self, records: u64, seconds_max: f64) -> anyhow::Result<()> {
         let (begin_ns, readers) = (now_ns(), self.receivers.len());
         loop {
@@ -87,7 +87,7 @@ impl Crowd {
     /// `tell` with the latency of each record that the first subscriber receives.
     ///
     /// # Errors
-    /// When the system fails, or falls silent before it has delivered all records.
+    /// When the measured system fails, or falls silent before it has delivered all records.
     pub fn step(
         &mut self,
         readers: usize,

@@ -9,7 +9,7 @@ use crate::usage::own_cpu_seconds;
 /// Measures deliveries to ten subscribers.
 ///
 /// # Errors
-/// When the system fails or loses a record.
+/// When the measured system fails or loses a record.
 pub fn ten(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     to(stage, 10)
 }
@@ -17,7 +17,7 @@ pub fn ten(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures deliveries to a hundred subscribers.
 ///
 /// # Errors
-/// When the system fails or loses a record.
+/// When the measured system fails or loses a record.
 pub fn hundred(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     to(stage, 100)
 }

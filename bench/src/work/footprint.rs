@@ -11,7 +11,7 @@ use crate::receive::Receiver;
 /// Measures a server's startup time, memory, disk usage and recovery time.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn server(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut fleet = stage.start(1)?;
     let idle = fleet.memory();

@@ -11,7 +11,7 @@ const WARM_UP: u64 = 10_000;
 /// Measures how many records per second a single new server accepts.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn alone(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     into(stage, 1)
 }
@@ -20,7 +20,7 @@ pub fn alone(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// acknowledges each record.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn cluster(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     into(stage, 3)
 }

@@ -46,7 +46,7 @@ struct Fate {
 /// Measures how many acknowledged records a server has lost after it was killed several times.
 ///
 /// # Errors
-/// When the system fails, or has stored a record twice or at the wrong position.
+/// When the measured system fails, or has stored a record twice or at the wrong position.
 pub fn midway(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut fleet = stage.start(1)?;
     let mut fates: Vec<Fate> = Vec::new();

@@ -32,7 +32,7 @@ const SILENCE_SECONDS: f64 = 10.0;
 /// Measures the latency of records to one subscriber.
 ///
 /// # Errors
-/// When the system fails or loses a record.
+/// When the measured system fails or loses a record.
 pub fn one(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let fleet = stage.start(1)?;
     let feed = stage.way.feed(&stage.load, Wanted::Live).context("it pushes no records")?;

@@ -21,7 +21,7 @@ const TOPIC: usize = 500;
 /// Measures how fast all records are read.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn all(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let read = read(stage, Wanted::All, |_| true)?;
     Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
@@ -30,7 +30,7 @@ pub fn all(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn topic(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let topics = stage.sizes.topics as u64;
     let number = TOPIC.min(stage.sizes.topics - 1);
@@ -41,7 +41,7 @@ pub fn topic(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures how fast a quarter of all records is read, selected by a pattern.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn quarter(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let read = read(stage, Wanted::Quarter, |n| n % 4 == 0)?;
     Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
@@ -103,7 +103,7 @@ fn read(
 /// Starts a new server and fills it with the records to be read, unless this was done before.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn fill(stage: &mut Stage<'_>) -> anyhow::Result<()> {
     if stage.fleet.is_none() {
         let fleet = stage.start(1)?;

@@ -49,7 +49,7 @@ const TOPICS: [Point; 7] = [
 /// Measures the rate and the processor time for records of 16 bytes to 64 KiB.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn sizes(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     line(stage, &SIZES, |bytes| (stage.sizes.topics, bytes, 1))
 }
@@ -57,7 +57,7 @@ pub fn sizes(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures the rate and the processor time for 1 to 1,000 connections.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn connections(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let sizes = stage.sizes;
     line(stage, &CONNECTIONS, |count| (sizes.topics, sizes.payload_bytes, count))
@@ -66,7 +66,7 @@ pub fn connections(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures the rate and the processor time for 1 to 1,000,000 topics.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn topics(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     line(stage, &TOPICS, |count| (count, stage.sizes.payload_bytes, 1))
 }

@@ -13,7 +13,7 @@ const WARM_UP_SECONDS: f64 = 0.1;
 /// Measures how long each record takes with one server.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn alone(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     with(stage, 1)
 }
@@ -21,7 +21,7 @@ pub fn alone(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
 /// Measures how long each record takes with a cluster of three servers.
 ///
 /// # Errors
-/// When the system fails.
+/// When the measured system fails.
 pub fn cluster(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     with(stage, 3)
 }

@@ -34,7 +34,7 @@ const SILENCE_SECONDS: f64 = 5.0;
 /// Measures how one subscriber that stops reading affects nine others.
 ///
 /// # Errors
-/// When the system fails, or the other nine subscribers do not receive every record.
+/// When the measured system fails, or the other nine subscribers do not receive every record.
 pub fn one_stops(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     let fleet = stage.start(1)?;
     let mut crowd = Crowd::gather(stage, &fleet, FAST + 1)?;
