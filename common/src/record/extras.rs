@@ -29,6 +29,7 @@ impl<'a> Extras<'a> {
     pub const NONE: Self = Self(&[]);
 
     /// Reads the stored optional parts of a record. Returns `None` if the bytes are not valid.
+    #[cold]
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut rest = Rest(bytes);
         if rest.byte()? & !(KEY | PAYLOAD) != 0 {

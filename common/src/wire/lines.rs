@@ -36,7 +36,8 @@ impl MessageLines {
     }
 
     /// Appends a record as a line, newline included.
-    #[inline]
+    // This function runs for every record that is read. Left to the compiler, it and `PositionText::at` became calls.
+    #[inline(always)]
     pub fn put(
         &mut self,
         out: &mut Vec<u8>,
@@ -52,11 +53,7 @@ impl MessageLines {
         out.extend_from_slice(topic);
         out.extend_from_slice(place);
         if self.shows_headers && !extras.is_none() {
-            // `place` is the text `|offset|partition|`, which ends with the pipe before the key. That pipe is removed,
-            // because `put_content` writes it too.
-            out.pop();
-            put_content(out, key, payload, extras);
-            return out.push(b'\n');
+            return end_with_extras(out, key, payload, extras);
         }
         if !key.is_empty() {
             escape_into(key, out);
@@ -65,6 +62,15 @@ impl MessageLines {
         escape_into(payload, out);
         out.push(b'\n');
     }
+}
+
+/// Ends the line of a record that has headers, or a null key or payload. Most records have none of these.
+#[cold]
+fn end_with_extras(out: &mut Vec<u8>, key: &[u8], payload: &[u8], extras: Extras<'_>) {
+    // The line so far ends with the pipe before the key. That pipe is removed, because `put_content` writes it too.
+    out.pop();
+    put_content(out, key, payload, extras);
+    out.push(b'\n');
 }
 
 /// Writes the ACK lines of one partition's records.
@@ -113,7 +119,7 @@ impl PositionText {
         Self { text, start: OFFSET_END - 1, end: end + 1, offset: None }
     }
 
-    #[inline]
+    #[inline(always)]
     fn at(&mut self, offset: Offset) -> &[u8] {
         match self.offset.and_then(|before| offset.0.checked_sub(before.0)) {
             Some(step @ 0..10) => self.count_up(step as u8),
