@@ -13,7 +13,7 @@ pub const PORT_DEFAULT: u16 = 7000;
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 /// How long the client waits for the first reply on a connection. A broker without a leader replies `unavailable` after
-/// five seconds, so the timeout must be longer than that. It is not much longer, because a broker that is suspended or
+/// five seconds, so the timeout must exceed five seconds. The margin is small, because a broker that is suspended or
 /// waiting for its peers accepts connections but does not reply.
 pub const GREETING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 

@@ -59,7 +59,7 @@ impl<'a> Gathered<'a> {
         self.before(at).matches('\n').count() + 1
     }
 
-    /// Returns the mistakes found in the rules file as an error, or `value` if there are none.
+    /// Returns `value` if the rules file has no mistakes. Otherwise returns the mistakes as an error.
     pub(super) fn finish<T>(mut self, file: &Path, value: T) -> Result<T, Mistakes> {
         if self.found.is_empty() {
             return Ok(value);

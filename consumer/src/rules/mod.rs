@@ -131,7 +131,8 @@ pub struct Rule {
     /// The channels that are notified. `None` means the default: the console and all channels that are set up.
     pub notify: Option<Vec<Channel>>,
     /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or permanently.
-    /// The consumer picks the first one that is configured and is not in `notify`, or the console if there is none.
+    /// The consumer uses the first configured channel of this list that is not in `notify`. Without such a channel, it
+    /// uses the console.
     pub fallback: Vec<Channel>,
 }
 

@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use super::outbox::make_room;
 
 /// The maximum size of the cached lines of all partitions together, in bytes. This is enough for the records of several
-/// socket reads from a fast producer. A subscriber that keeps up lags by no more than that, so it finds its lines in
-/// the cache.
+/// socket reads from a fast producer. A subscriber that keeps up is at most a few such reads behind, so its lines are
+/// still in the cache.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of batches whose lines are cached, even if the batches are small. The limit is low,
