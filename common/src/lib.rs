@@ -21,6 +21,7 @@ pub mod private;
 pub mod record;
 pub mod settings;
 pub mod text;
+pub mod tls;
 mod together;
 pub mod topic;
 pub mod tree;

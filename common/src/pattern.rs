@@ -77,6 +77,29 @@ impl Pattern {
         others.next().is_none()
     }
 
+    /// Returns the pattern that matches exactly the topics that both patterns match, or `None` if there is no such
+    /// topic.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let excludes =
+            |one: &Self, other: &Self| one.0.starts_with(['+', '#']) && other.0.starts_with('$');
+        if excludes(self, other) || excludes(other, self) {
+            return None;
+        }
+        let (mut mine, mut theirs, mut both) = (self.levels(), other.levels(), Vec::new());
+        loop {
+            match (mine.next(), theirs.next()) {
+                (Some("#"), level) => break both.extend(level.into_iter().chain(theirs)),
+                (level, Some("#")) => break both.extend(level.into_iter().chain(mine)),
+                (None, None) => break,
+                (Some("+"), Some(level)) | (Some(level), Some("+")) => both.push(level),
+                (Some(level), Some(same)) if level == same => both.push(level),
+                _ => return None,
+            }
+        }
+        Some(Self(both.join("/").into()))
+    }
+
     /// Whether a topic's name matches.
     #[must_use]
     pub fn matches(&self, topic: &str) -> bool {
@@ -170,6 +193,30 @@ mod tests {
         ] {
             let pattern = |text: &str| Pattern::new(text).expect(text);
             assert_eq!(pattern(one).covers(&pattern(other)), expect, "{one} covers {other}");
+        }
+    }
+
+    #[test]
+    fn an_intersection_matches_the_topics_that_both_patterns_match() {
+        let texts = |levels: &[&str]| {
+            let mut all = vec![Vec::new()];
+            for at in 0..1 + levels.len() + levels.len().pow(2) {
+                let longer = levels.iter().map(|level| [&all[at][..], &[*level]].concat());
+                all.extend(longer.collect::<Vec<_>>());
+            }
+            all.iter().skip(1).map(|levels| levels.join("/")).collect::<Vec<_>>()
+        };
+        let patterns = texts(&["a", "$s", "+", "#"]);
+        let patterns: Vec<_> = patterns.iter().flat_map(|text| Pattern::new(text)).collect();
+        let topics = texts(&["a", "b", "$s"]);
+        for (one, other) in patterns.iter().flat_map(|a| patterns.iter().map(move |b| (a, b))) {
+            let both = one.intersection(other);
+            for topic in &topics {
+                let expect = one.matches(topic) && other.matches(topic);
+                let found = both.as_ref().is_some_and(|both| both.matches(topic));
+                assert_eq!(found, expect, "{one} and {other} over {topic}");
+                assert!(!one.covers(other) || expect == other.matches(topic), "{one}, {other}");
+            }
         }
     }
 

@@ -1,0 +1,170 @@
+//! An account: a person with a password, or a program with a key. An account holds no secret, only a hash.
+
+use std::num::NonZeroU32;
+use std::sync::OnceLock;
+
+use serde::{Deserialize, Serialize};
+
+use crate::denial::Denial;
+use crate::rights::{Grant, Rights};
+use crate::secret::random_bytes;
+
+/// The key that may do everything. Whoever has the cluster's secret can derive it. It cannot be changed or deleted.
+pub const ROOT: &str = "root";
+
+/// The key with the role `producer` that exists from the first start.
+pub const PRODUCER_KEY: &str = "producer";
+
+/// The key with the role `consumer` that exists from the first start.
+pub const CONSUMER_KEY: &str = "consumer";
+
+/// The name of every client of an open broker.
+pub(crate) const ANYBODY: &str = "anybody";
+
+/// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
+pub(crate) const ACCOUNTS_MAX: usize = 10_000;
+
+/// The maximum length of a name in bytes. It leaves room for a name as the prefix of a client id.
+const NAME_BYTES_MAX: usize = 64;
+
+/// How an account logs in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccountKind {
+    /// A person, with a password or a link.
+    User,
+    /// A program, with an id and a secret.
+    Key,
+}
+
+impl AccountKind {
+    /// Returns `user` or `key`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Key => "key",
+        }
+    }
+}
+
+/// The limits of an account at each broker. `None` means that only the broker's own limits apply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AccountLimits {
+    /// HTTP requests and lines of the line protocol, in a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests_per_second: Option<NonZeroU32>,
+    /// Bytes that the account sends, in a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<NonZeroU32>,
+    /// Open connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections: Option<NonZeroU32>,
+}
+
+/// A user or a key.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Account {
+    /// The name of a user, or the id of a key. Users and keys share one set of names.
+    pub name: String,
+    /// Whether this is a user or a key.
+    pub kind: AccountKind,
+    /// The roles and rights.
+    pub rights: Vec<Grant>,
+    /// The limits.
+    #[serde(default)]
+    pub limits: AccountLimits,
+    /// A number that changes with the password or the key's secret. Credentials of another generation are invalid. It
+    /// is random, so an account that is deleted and created again does not revive old credentials.
+    pub(crate) generation: u64,
+    /// A number that changes with every change of the account.
+    pub(crate) revision: u64,
+    /// The argon2id hash of a user's password, as a PHC string.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) password: Option<String>,
+    #[serde(skip)]
+    held: OnceLock<Rights>,
+}
+
+impl Account {
+    /// Returns a new account without rights.
+    pub(crate) fn new(name: String, kind: AccountKind) -> Self {
+        let (generation, revision) = (random_number(), random_number());
+        Self { generation, revision, ..Self::first(name, kind) }
+    }
+
+    /// Returns a key that exists from the first start. Its role has the same name.
+    pub(crate) fn built_in(name: &str) -> Self {
+        let rights = name.parse().into_iter().collect();
+        Self { rights, ..Self::first(name.to_owned(), AccountKind::Key) }
+    }
+
+    fn first(name: String, kind: AccountKind) -> Self {
+        let (rights, limits, held) = Default::default();
+        Self { name, kind, rights, limits, generation: 0, revision: 0, password: None, held }
+    }
+
+    /// Returns a copy that is to be changed.
+    pub(crate) fn revised(&self) -> Self {
+        Self { revision: random_number(), held: OnceLock::new(), ..self.clone() }
+    }
+
+    /// Makes all credentials, tokens and sessions of the account invalid.
+    pub(crate) fn renew(&mut self) {
+        self.generation = random_number();
+    }
+
+    /// Whether the user has a password. A user without one logs in with links.
+    #[must_use]
+    pub const fn has_password(&self) -> bool {
+        self.password.is_some()
+    }
+
+    pub(crate) fn held(&self) -> &Rights {
+        self.held.get_or_init(|| Rights::of(&self.name, &self.rights))
+    }
+}
+
+impl PartialEq for Account {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.name, self.revision) == (&other.name, other.revision)
+    }
+}
+
+impl Eq for Account {}
+
+/// Returns a random number of 53 bits, which every reader of JSON keeps exactly.
+fn random_number() -> u64 {
+    u64::from_be_bytes(random_bytes()) >> 11
+}
+
+/// Returns the form in which a name is stored and counted: without spaces around it, and in lower case.
+///
+/// # Errors
+/// When the text is not a valid name. The error does not repeat the text, which may be a password in the wrong field.
+pub(crate) fn normal_name(text: &str) -> Result<String, Denial> {
+    let name = text.trim().to_ascii_lowercase();
+    let is_valid = name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+    is_valid.then_some(name).ok_or_else(|| {
+        Denial::Invalid(format!(
+            "a name begins with a letter or digit, and has at most {NAME_BYTES_MAX} letters, digits and the signs . _ - @"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_has_one_form_and_no_wildcard() {
+        assert_eq!(normal_name(" Ada.L@Example.com\t"), Ok("ada.l@example.com".to_owned()));
+        for wrong in ["", "#", "+", "a/b", "a:b", "a*", "$SYS", "-a", "..", "adá", &"a".repeat(65)]
+        {
+            assert!(normal_name(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Decides who a client is and what it may do. This crate knows no protocol and no log.
+//!
+//! ```text
+//! cluster.secret ─▶ secret ─┬─▶ authority   certificates for TLS
+//!                           ├─▶ token       JWTs: access tokens, sessions of the page, login links
+//!                           └─▶ the secrets of keys
+//! the metadata ───▶ directory (accounts, their rights, sessions)
+//!
+//! credential ─▶ gate ─▶ Caller ─▶ rights, now ─▶ the store
+//!                 └────────┴────▶ audit
+//! ```
+//!
+//! Only the [`Gate`] creates a [`Caller`], and the store does nothing for a client without one. A `Caller` does not
+//! hold rights. It looks them up whenever they are needed, so a revocation also reaches open connections.
+
+mod account;
+mod audit;
+mod caller;
+mod denial;
+mod directory;
+mod gate;
+mod known;
+mod manage;
+mod password;
+mod rights;
+mod secret;
+mod throttle;
+mod token;
+
+pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
+pub use audit::{AUDIT_TOPIC, AuditEntry};
+pub use caller::Caller;
+pub use denial::Denial;
+pub use directory::{Directory, DirectoryChange, Session};
+pub use gate::{Attempt, Credential, Gate, GateConfig, LOGINS_A_MINUTE, UsedLink};
+pub use manage::{AccountEdit, NewSession};
+pub use rights::{Grant, Permission, Rights};
+pub use secret::{SECRET_FILE, SecretError, Secrets};
+pub use throttle::CountedConnection;
+pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

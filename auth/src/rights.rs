@@ -1,0 +1,377 @@
+//! What an account may do. Rights only allow; there are no rules that deny.
+//!
+//! | a grant | allows |
+//! |---|---|
+//! | `read PATTERN` | to read the records of the matching topics |
+//! | `write PATTERN` | to store records there |
+//! | `work PATTERN` | to take work from the matching queues |
+//! | `admin PATTERN` | to manage accounts whose topics lie within the pattern; `admin #` also to change the cluster |
+//! | `producer ID`, `consumer ID` | to use an id that has sequences or positions; a final `*` stands for any ending |
+//! | `admin`, `viewer`, `producer`, `consumer` | a role: the rights in [`ROLES`] |
+//!
+//! An account stores a role by its name, so the role gains the rights that a later release adds to it.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use aklight_common::Pattern;
+use aklight_common::matcher::Matcher;
+use aklight_common::wire::command::check_client_id;
+use serde::{Deserialize, Serialize};
+
+use crate::denial::Denial;
+
+/// The roles, and the rights of each.
+const ROLES: [(&str, &[&str]); 4] = [
+    (
+        "admin",
+        &["read #", "read $SYS/#", "write #", "work #", "admin #", "producer *", "consumer *"],
+    ),
+    ("viewer", &["read #"]),
+    (
+        "producer",
+        &["write metrics/#", "write info/#", "write events/#", "write rollup/#", "producer *"],
+    ),
+    ("consumer", &["read #", "write alerts/#", "write consumers/#", "consumer *"]),
+];
+
+/// A kind of right over topics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    /// Read records.
+    Read,
+    /// Store records.
+    Write,
+    /// Take work from a queue.
+    Work,
+    /// Manage accounts and the cluster.
+    Admin,
+}
+
+impl Permission {
+    const ALL: [Self; 4] = [Self::Read, Self::Write, Self::Work, Self::Admin];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Work => "work",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// A role or a right, as a user writes it: `viewer`, or `write metrics/shop/#`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Grant(Granted);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Granted {
+    Role(&'static str, &'static [&'static str]),
+    Right(Right),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Right {
+    Topics(Permission, Pattern),
+    Producer(Ids),
+    Consumer(Ids),
+}
+
+/// One id, or all ids with a prefix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Ids(String);
+
+impl Ids {
+    fn has(&self, id: &str) -> bool {
+        self.0.strip_suffix('*').map_or(self.0 == id, |prefix| id.starts_with(prefix))
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        match other.0.strip_suffix('*') {
+            Some(prefix) => self.0.ends_with('*') && self.has(prefix),
+            None => self.has(&other.0),
+        }
+    }
+}
+
+impl Right {
+    fn parse(text: &str) -> Result<Self, String> {
+        const FORMS: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id";
+        let (word, object) = text.split_once(' ').ok_or(FORMS)?;
+        let object = object.trim_start();
+        let ids = || match check_client_id(object.as_bytes()) {
+            Ok(ids) => Ok(Ids(ids.to_owned())),
+            Err(rule) => Err(format!("{rule}; a final * stands for any ending")),
+        };
+        match Permission::ALL.into_iter().find(|permission| permission.name() == word) {
+            Some(permission) => {
+                Ok(Self::Topics(permission, Pattern::new(object).map_err(|e| e.to_string())?))
+            }
+            None if word == "producer" => ids().map(Self::Producer),
+            None if word == "consumer" => ids().map(Self::Consumer),
+            None => Err(FORMS.to_owned()),
+        }
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Topics(mine, held), Self::Topics(theirs, wanted)) => {
+                mine == theirs && held.covers(wanted)
+            }
+            (Self::Producer(held), Self::Producer(wanted))
+            | (Self::Consumer(held), Self::Consumer(wanted)) => held.covers(wanted),
+            _ => false,
+        }
+    }
+}
+
+impl Grant {
+    fn rights(&self) -> Vec<Right> {
+        match &self.0 {
+            Granted::Role(_, rights) => rights.iter().flat_map(|text| Right::parse(text)).collect(),
+            Granted::Right(right) => vec![right.clone()],
+        }
+    }
+}
+
+impl FromStr for Grant {
+    type Err = Denial;
+
+    fn from_str(text: &str) -> Result<Self, Denial> {
+        let text = text.trim();
+        if let Some((name, rights)) = ROLES.iter().find(|(name, _)| *name == text) {
+            return Ok(Self(Granted::Role(name, rights)));
+        }
+        let right = Right::parse(text);
+        let right =
+            right.map_err(|why| Denial::Invalid(format!("'{text}' is not a right: {why}")))?;
+        Ok(Self(Granted::Right(right)))
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Granted::Role(name, _) => f.write_str(name),
+            Granted::Right(Right::Topics(permission, pattern)) => {
+                write!(f, "{permission} {pattern}")
+            }
+            Granted::Right(Right::Producer(Ids(ids))) => write!(f, "producer {ids}"),
+            Granted::Right(Right::Consumer(Ids(ids))) => write!(f, "consumer {ids}"),
+        }
+    }
+}
+
+impl TryFrom<String> for Grant {
+    type Error = Denial;
+
+    fn try_from(text: String) -> Result<Self, Denial> {
+        text.parse()
+    }
+}
+
+impl From<Grant> for String {
+    fn from(grant: Grant) -> Self {
+        grant.to_string()
+    }
+}
+
+/// All that a caller may do at one moment. Cloning is cheap. The default is unlimited.
+#[derive(Debug, Clone, Default)]
+pub struct Rights(Option<Arc<Held>>);
+
+#[derive(Debug)]
+struct Held {
+    rights: Vec<Right>,
+    /// The prefix of the ids that the account may use without a right: its name and a colon.
+    own_ids: String,
+    // The patterns of `read` and `write`, prepared for speed.
+    reads: Vec<Matcher>,
+    writes: Vec<Matcher>,
+}
+
+impl Rights {
+    /// The rights of the key `root`, and of every client of an open broker.
+    pub const UNLIMITED: Self = Self(None);
+
+    /// Returns the rights of the account `name`, which has these grants.
+    pub(crate) fn of(name: &str, grants: &[Grant]) -> Self {
+        let rights: Vec<_> = grants.iter().flat_map(Grant::rights).collect();
+        let matchers = |permission| patterns(&rights, permission).map(Matcher::new).collect();
+        let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
+        Self(Some(Arc::new(Held { rights, own_ids: format!("{name}:"), reads, writes })))
+    }
+
+    /// Whether everything is allowed.
+    #[inline]
+    #[must_use]
+    pub const fn is_unlimited(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether the two are the same object. If so, a decision that was cached for one is valid for the other.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Whether the records of a topic may be read.
+    #[inline]
+    #[must_use]
+    pub fn may_read(&self, topic: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|held| held.reads.iter().any(|read| read.matches(topic)))
+    }
+
+    /// Whether records may be stored in a topic.
+    #[inline]
+    #[must_use]
+    pub fn may_write(&self, topic: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|held| held.writes.iter().any(|write| write.matches(topic)))
+    }
+
+    /// Whether the sequences of a producer id may be used.
+    #[must_use]
+    pub fn may_produce_as(&self, id: &str) -> bool {
+        self.may_use(id, |right| matches!(right, Right::Producer(ids) if ids.has(id)))
+    }
+
+    /// Whether the positions of a consumer id may be used.
+    #[must_use]
+    pub fn may_consume_as(&self, id: &str) -> bool {
+        self.may_use(id, |right| matches!(right, Right::Consumer(ids) if ids.has(id)))
+    }
+
+    fn may_use(&self, id: &str, allows: impl Fn(&Right) -> bool) -> bool {
+        let Some(held) = &self.0 else { return true };
+        id.starts_with(&held.own_ids) || held.rights.iter().any(allows)
+    }
+
+    /// Whether one right covers all topics of a pattern.
+    #[must_use]
+    pub fn has(&self, permission: Permission, pattern: &Pattern) -> bool {
+        let Some(held) = &self.0 else { return true };
+        patterns(&held.rights, permission).any(|held| held.covers(pattern))
+    }
+
+    /// Whether the caller is an administrator of anything.
+    #[must_use]
+    pub fn manages_accounts(&self) -> bool {
+        self.0.as_ref().is_none_or(|held| patterns(&held.rights, Permission::Admin).count() > 0)
+    }
+
+    /// Returns patterns that together match the topics that `asked` matches and that may be read. The list is empty if
+    /// there can be no such topic.
+    #[must_use]
+    pub fn readable(&self, asked: &Pattern) -> Vec<Pattern> {
+        match &self.0 {
+            Some(held) if !self.has(Permission::Read, asked) => {
+                let allowed = patterns(&held.rights, Permission::Read);
+                allowed.filter_map(|allowed| allowed.intersection(asked)).collect()
+            }
+            _ => vec![asked.clone()],
+        }
+    }
+
+    /// Whether the caller may give a grant to an account. The caller must be an administrator of the grant's topics,
+    /// and must have the granted rights itself.
+    #[must_use]
+    pub fn may_grant(&self, grant: &Grant) -> bool {
+        let Some(held) = &self.0 else { return true };
+        let manages_all = self.has(Permission::Admin, &Pattern::all());
+        grant.rights().iter().all(|right| {
+            let manages = match right {
+                Right::Topics(_, topics) => manages_all || self.has(Permission::Admin, topics),
+                Right::Producer(_) | Right::Consumer(_) => self.manages_accounts(),
+            };
+            manages && held.rights.iter().any(|own| own.covers(right))
+        })
+    }
+}
+
+fn patterns(rights: &[Right], wanted: Permission) -> impl Iterator<Item = &Pattern> {
+    rights.iter().filter_map(move |right| match right {
+        Right::Topics(permission, pattern) if *permission == wanted => Some(pattern),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn grant(text: &str) -> Grant {
+        text.parse().expect(text)
+    }
+
+    fn rights(grants: &[&str]) -> Rights {
+        Rights::of("shop", &grants.iter().map(|text| grant(text)).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_grant_is_shown_as_it_was_written() {
+        for text in ["viewer", "admin", "admin #", "write a/+/c", "producer web-*", "consumer c1"] {
+            assert_eq!(grant(text).to_string(), text);
+        }
+        for wrong in ["", "reader", "read", "read a#", "deny a", "producer a/b", "consumer #"] {
+            assert!(wrong.parse::<Grant>().is_err(), "{wrong}");
+        }
+        for (name, texts) in ROLES {
+            assert_eq!(grant(name).rights().len(), texts.len(), "{name} has an invalid right");
+        }
+    }
+
+    #[test]
+    fn reading_gets_the_intersection_of_what_is_asked_and_allowed() {
+        let held = rights(&["read metrics/shop/#", "read +/web/cpu", "write secret/#"]);
+        let readable = |asked: &str| {
+            let all = held.readable(&Pattern::new(asked).expect(asked));
+            all.iter().map(Pattern::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(readable("#"), ["metrics/shop/#", "+/web/cpu"]);
+        assert_eq!(readable("metrics/+/cpu"), ["metrics/shop/cpu", "metrics/web/cpu"]);
+        assert_eq!(readable("metrics/shop/+"), ["metrics/shop/+"]);
+        assert!(readable("secret/a").is_empty() && readable("$SYS/#").is_empty());
+        assert!(!rights(&["viewer"]).may_read(b"$SYS/audit"));
+        assert!(rights(&["admin"]).may_read(b"$SYS/audit"));
+    }
+
+    #[test]
+    fn an_id_needs_a_right_unless_it_begins_with_the_name_of_the_account() {
+        let held = rights(&["producer web-*", "consumer c1"]);
+        assert!(held.may_produce_as("web-1") && held.may_produce_as("shop:1"));
+        assert!(!held.may_produce_as("c1") && !held.may_produce_as("shop"));
+        assert!(held.may_consume_as("c1") && held.may_consume_as("shop:x"));
+        assert!(!held.may_consume_as("c10") && !held.may_consume_as("web-1"));
+    }
+
+    #[test]
+    fn nobody_grants_more_than_they_have() {
+        let held = rights(&["admin shop/#", "read #", "write shop/a/#", "producer web-*"]);
+        for (text, expect) in [
+            ("read shop/+", true),
+            ("write shop/a/b", true),
+            ("admin shop/a", true),
+            ("producer web-1*", true),
+            ("read #", false),
+            ("write shop/#", false),
+            ("admin #", false),
+            ("producer *", false),
+            ("consumer web-1", false),
+            ("viewer", false),
+        ] {
+            assert_eq!(held.may_grant(&grant(text)), expect, "{text}");
+        }
+        assert!(!rights(&["viewer"]).may_grant(&grant("read a")), "it is no administrator");
+        assert!(!rights(&["admin #", "producer a**"]).may_grant(&grant("producer a*")));
+        assert!(ROLES.iter().all(|(role, _)| rights(&["admin"]).may_grant(&grant(role))));
+    }
+}
