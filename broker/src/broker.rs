@@ -12,6 +12,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use aklight_auth::{Gate, GateConfig};
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_common::private;
 use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED, EXIT_USAGE};
@@ -133,6 +134,7 @@ impl Broker {
             }),
             clock: clock.clone(),
             transport,
+            gate: Gate::new(GateConfig::OPEN, clock.clone()),
         };
         let config = match disk_bytes(&config.store.data_dir) {
             Ok(bytes) => config.on_disk_of(bytes),

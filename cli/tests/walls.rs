@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 use source::Source;
 
 /// The crates that are checked.
-const CRATES: [&str; 11] = [
-    "common", "log", "store", "broker", "oracle", "producer", "consumer", "stress", "sim", "bench",
-    "cli",
+const CRATES: [&str; 12] = [
+    "common", "auth", "log", "store", "broker", "oracle", "producer", "consumer", "stress", "sim",
+    "bench", "cli",
 ];
 
 /// The maximum number of lines of a file, not counting its tests. A longer file usually has two
@@ -165,6 +165,7 @@ fn files_are_opened_in_few_rooms() {
         &[
             door("log/src/disk/", "the log's only access to a disk, real or faulty"),
             door("common/src/atomic_file.rs", "writes small files completely or not at all"),
+            door("auth/src/secret.rs", "the file of the cluster's secret"),
             door("common/src/private.rs", "makes files unreadable for other users"),
             door("common/src/settings.rs", "the file of settings, read once at the start"),
             door("producer/src/readings/", "the readings of /proc and cgroups are files"),
@@ -201,16 +202,17 @@ fn the_environment_is_read_in_mains_and_settings() {
     );
 }
 
-/// Crates may depend on each other in one direction only: `common ← log ← store ← broker`. Clients
+/// Crates may depend on each other in one direction only: `common ← {auth, log} ← store ← broker`. Clients
 /// depend on `common` only. `[dev-dependencies]` are not checked, because a test may start
 /// anything.
 #[test]
 fn crates_import_one_way() {
     let allowed = BTreeMap::from([
         ("common", vec![]),
+        ("auth", vec!["common"]),
         ("log", vec!["common"]),
-        ("store", vec!["common", "log"]),
-        ("broker", vec!["common", "log", "store"]),
+        ("store", vec!["auth", "common", "log"]),
+        ("broker", vec!["auth", "common", "log", "store"]),
         ("oracle", vec!["common"]),
         ("producer", vec!["common"]),
         ("consumer", vec!["common"]),
@@ -218,10 +220,13 @@ fn crates_import_one_way() {
         // The benchmark uses no crate of AKLight. It implements AKLight's protocol itself, as it
         // does with the protocols of other products.
         ("bench", vec![]),
-        ("sim", vec!["broker", "common", "log", "oracle", "store"]),
+        ("sim", vec!["auth", "broker", "common", "log", "oracle", "store"]),
         (
             "cli",
-            vec!["broker", "common", "consumer", "log", "oracle", "producer", "store", "stress"],
+            vec![
+                "auth", "broker", "common", "consumer", "log", "oracle", "producer", "store",
+                "stress",
+            ],
         ),
     ]);
     for name in CRATES {

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use aklight_auth::{Attempt, Credential, Gate, GateConfig};
 use aklight_broker::config::Limits;
 use aklight_broker::doors::line::LineDoor;
 use aklight_common::BrokerId;
@@ -18,8 +19,8 @@ use aklight_log::disk::MemoryDisk;
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
-    Access, Addresses, Caller, ClusterView, Door, Ending, Environment, Faults, Node, Opened,
-    StoreConfig, Telemetry,
+    Access, Addresses, ClusterView, Door, Ending, Environment, Faults, Node, Opened, StoreConfig,
+    Telemetry,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -33,9 +34,12 @@ use crate::network::Net;
 use crate::plants::Plants;
 use crate::trace::Trace;
 
-/// The client address that brokers see when the simulation itself, and not a simulated client, makes a
-/// request.
-const SOMEBODY: Caller = Caller::at(IpAddr::V4(Ipv4Addr::LOCALHOST));
+/// Returns the access through which the simulation itself, and not a simulated client, makes a request.
+fn somebody(node: &Node) -> Access {
+    let attempt =
+        Attempt { credential: Credential::None, from: IpAddr::V4(Ipv4Addr::LOCALHOST), action: "" };
+    node.store().access(node.store().gate().admit(&attempt).expect("simulated brokers are open"))
+}
 
 /// The number of partitions in a simulated cluster: the default of a cluster.
 const PARTITIONS: u32 = 2;
@@ -210,6 +214,7 @@ impl Host {
                 logs.open_log(dir, options, of_logs.clone(), &pace)
             }),
             transport: site.net.transport(self.id),
+            gate: Gate::new(GateConfig::OPEN, clock.clone()),
         };
         let door = Arc::new(Door::new(BrokerId(self.id), Arc::new(Faults::new(false))));
         let handler: Arc<dyn PeerHandler> = Arc::new(Opened(door.clone()));
@@ -375,7 +380,7 @@ impl Host {
     /// Returns the cluster as its broker sees it, or `None` if the broker is not serving.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterView> {
-        self.look(|node| node.store().access(SOMEBODY).cluster())
+        self.look(|node| somebody(node).cluster())
     }
 
     /// Whether the machine is still on although its broker was told to shut down.
@@ -412,7 +417,7 @@ impl Host {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Some(store) = self.look(|node| node.store().access(SOMEBODY)) else { return false };
+        let Some(store) = self.look(somebody) else { return false };
         let Some(running) = &self.running else { return false };
         running.runtime.spawn(work(store));
         true

@@ -1,5 +1,6 @@
 //! The errors of the store, independent of any protocol. Each protocol server translates them into its own protocol.
 
+use aklight_auth::Denial;
 use aklight_common::Offset;
 use aklight_common::record::BodyError;
 
@@ -21,7 +22,10 @@ pub enum StoreError {
     /// The request is invalid, regardless of the state of the cluster.
     #[error("{0}")]
     Invalid(String),
-    /// The caller has no permission, or this broker does not allow the request.
+    /// The caller is not known or lacks a right, or a request about accounts was refused.
+    #[error(transparent)]
+    Denied(#[from] Denial),
+    /// This broker does not allow the request, whoever makes it.
     #[error("{0}")]
     Forbidden(String),
     /// The request is not allowed in the present state of the cluster.

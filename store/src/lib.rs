@@ -35,7 +35,7 @@ mod store;
 mod telemetry;
 mod writer;
 
-pub use access::{Access, Caller, Consumer, Spans};
+pub use access::{Access, Consumer, Spans};
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{

@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::Gate;
 use aklight_common::clock::SharedClock;
 use aklight_common::{BrokerId, PartitionId, RaftIndex};
 use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport};
@@ -66,7 +67,7 @@ const TELL_EVERY: u32 = 50;
 pub type OpenLog =
     Arc<dyn Fn(&Path, LogOptions) -> Result<(Log, OpenReport), OpenError> + Send + Sync>;
 
-/// The clock, disk and network that a node uses.
+/// The clock, disk, network and gate that a node uses.
 #[derive(Clone)]
 pub struct Environment {
     /// The clock.
@@ -77,6 +78,8 @@ pub struct Environment {
     pub open_log: OpenLog,
     /// The transport of messages to other brokers.
     pub transport: Arc<dyn PeerTransport>,
+    /// The gate that admits clients. The node tells it the accounts, and writes its audit log.
+    pub gate: Arc<Gate>,
 }
 
 /// The addresses that this broker announces to others.
@@ -165,6 +168,7 @@ impl Node {
         foundation.let_in(&store);
         tokio::spawn(control::keep(store.clone(), data_dir.clone(), own));
         tokio::spawn(control::expire_consumers(store.clone()));
+        tokio::spawn(control::keep_audit(store.clone()));
         let compressing = foundation.look_after_logs(&store, stats);
         let stop_committing = CancellationToken::new();
         let committing = tokio::spawn(sessions.run(stop_committing.clone()));
@@ -333,8 +337,9 @@ impl Foundation<'_> {
     }
 
     async fn metadata(&self, log: Log, begin: Begin) -> Result<Arc<Sessions>, NodeError> {
-        let machine = Arc::new(MetadataMachine::new(log.clone()));
+        let machine = Arc::new(MetadataMachine::new(log.clone(), self.environment.gate.clone()));
         let group = self.start(GroupId::Metadata, log, machine.clone(), begin).await?;
+        machine.tell_gate();
         let expiry = Expiry(self.config.consumer_expiry);
         let sessions = Arc::new(Sessions::new(group, machine, self.stamp.clone(), expiry));
         self.door.set_sessions(sessions.clone());

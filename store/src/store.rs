@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use aklight_auth::Gate;
 use aklight_common::BrokerId;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,7 @@ use crate::stats::Stats;
 pub struct Store {
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) sessions: Arc<Sessions>,
+    pub(crate) gate: Arc<Gate>,
     pub(crate) pulse: Arc<Pulse>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) faults: Arc<Faults>,
@@ -42,6 +44,12 @@ pub struct Store {
 }
 
 impl Store {
+    /// Returns the gate, which admits clients.
+    #[must_use]
+    pub const fn gate(&self) -> &Arc<Gate> {
+        &self.gate
+    }
+
     /// Returns the recent events.
     #[must_use]
     pub const fn events(&self) -> &Arc<Events> {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::{AUDIT_TOPIC, Caller, Denial, Rights};
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::record::{BodyBuilder, Record};
 use aklight_common::topic::check_topic;
@@ -20,30 +21,6 @@ use crate::store::{Store, permits};
 /// How long a caller waits for a record or an acknowledgement to become durable. This is a little longer than
 /// the partitions' own timeout, so that the caller gets the partition's more precise error message.
 pub const SETTLED_WAIT: Duration = PRODUCE_WAIT.saturating_add(Duration::from_secs(1));
-
-/// Stores a record in the given partition, or in the one that its key selects. Returns its offset once a majority has
-/// it on disk.
-///
-/// # Errors
-/// When the record is not known to be stored.
-pub async fn write(
-    store: &Arc<Store>,
-    partition: Option<PartitionId>,
-    record: Record<'_>,
-) -> Result<Offset, StoreError> {
-    check_topic(record.topic.as_bytes()).map_err(|error| StoreError::Invalid(error.to_string()))?;
-    let mut writer = Writer::new(store.clone());
-    match partition {
-        Some(partition) => writer.add_to(partition, &record)?,
-        None => drop(writer.add(&record)?),
-    }
-    let unknown = || StoreError::Unknown("the partition gave the record no offset".to_owned());
-    let ticket = writer.hand_in().await.pop().ok_or_else(unknown)?;
-    match ticket.settled().await?.of(0) {
-        Some(Outcome::Stored(offset)) => Ok(offset),
-        _ => Err(unknown()),
-    }
-}
 
 /// A batch that was passed to a partition and may not be stored yet.
 pub struct Ticket {
@@ -83,6 +60,10 @@ impl Ticket {
 /// Gathers records that arrived together into batches.
 pub struct Writer {
     store: Arc<Store>,
+    // The client whose records these are, or `None` for the broker's own.
+    caller: Option<Caller>,
+    // The caller's rights. They are looked up once for the records that arrive together.
+    rights: Rights,
     batches: Vec<Gathered>,
     // For each partition, the size of its previous batch in bytes. It is used to reserve room for the next batch.
     rooms: Vec<usize>,
@@ -101,14 +82,37 @@ struct Gathered {
 }
 
 impl Writer {
-    pub(crate) fn new(store: Arc<Store>) -> Self {
+    pub(crate) fn new(store: Arc<Store>, caller: Option<Caller>) -> Self {
         let partitions = store.partitions.len();
         Self {
             store,
+            caller,
+            rights: Rights::UNLIMITED,
             batches: std::iter::repeat_with(Gathered::default).take(partitions).collect(),
             rooms: vec![0; partitions],
             expected_bytes: 0,
             last_us: None,
+        }
+    }
+
+    /// Stores one record in the given partition, or in the one that its key selects. Returns its offset once a majority
+    /// has it on disk.
+    pub(crate) async fn write(
+        mut self,
+        partition: Option<PartitionId>,
+        record: Record<'_>,
+    ) -> Result<Offset, StoreError> {
+        check_topic(record.topic.as_bytes())
+            .map_err(|error| StoreError::Invalid(error.to_string()))?;
+        match partition {
+            Some(partition) => self.add_to(partition, &record)?,
+            None => drop(self.add(&record)?),
+        }
+        let unknown = || StoreError::Unknown("the partition gave the record no offset".to_owned());
+        let ticket = self.hand_in().await.pop().ok_or_else(unknown)?;
+        match ticket.settled().await?.of(0) {
+            Some(Outcome::Stored(offset)) => Ok(offset),
+            _ => Err(unknown()),
         }
     }
 
@@ -120,9 +124,9 @@ impl Writer {
     /// Adds a record. Returns the partition that its key selects.
     ///
     /// # Errors
-    /// When the topic or the producer's id is too long, or the record has a new topic and the partition has reached its
-    /// limit of topics. Also when the record has headers, and [`Access::allow_headers`](crate::Access::allow_headers)
-    /// has not succeeded.
+    /// When the caller may not use the topic or the producer's id, or one of them is too long. When the record has a new
+    /// topic, and the partition has reached its limit of topics. When the record has headers, and
+    /// [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         let partitioner = &self.store.partitions.partitioner;
@@ -137,6 +141,9 @@ impl Writer {
     #[inline]
     fn add_to(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         check_names(record)?;
+        if self.last_us.is_none() || !self.rights.is_unlimited() || record.topic.starts_with('$') {
+            self.check_rights(record)?;
+        }
         if !record.extras.is_none() {
             check_headers_allowed(&self.store)?;
         }
@@ -166,6 +173,23 @@ impl Writer {
         self.last_us = Some(time_us);
         batch.body.push(&Record { time_us, ..*record });
         Ok(())
+    }
+
+    fn check_rights(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        if self.last_us.is_none() {
+            self.rights = caller.rights()?;
+        }
+        // The checks that explain and record a refusal are slow, so they run only if the quick ones fail.
+        if !self.rights.may_write(record.topic.as_bytes()) || record.topic == AUDIT_TOPIC {
+            check_topic_of(caller, record.topic)?;
+        }
+        match record.once {
+            Some(once) if !self.rights.may_produce_as(once.producer) => {
+                check_producer(caller, once.producer)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Passes each batch to its partition. Returns a ticket for each batch, through which the caller gets the result.
@@ -200,6 +224,26 @@ impl Writer {
         }
         tickets
     }
+}
+
+/// Checks that a caller may store records in a topic.
+#[cold]
+pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
+    let action = format!("write {topic}");
+    if topic == AUDIT_TOPIC {
+        let denial = Denial::Forbidden(format!("only brokers write to {AUDIT_TOPIC}"));
+        return Err(caller.refuse(&action, denial).into());
+    }
+    caller.check(&action, &action, |rights| rights.may_write(topic.as_bytes()))?;
+    Ok(())
+}
+
+/// Checks that a caller may use the sequences of a producer id.
+#[cold]
+pub fn check_producer(caller: &Caller, id: &str) -> Result<(), StoreError> {
+    let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
+    caller.check(action, needs, |rights| rights.may_produce_as(id))?;
+    Ok(())
 }
 
 /// Refuses topic names and producer ids that are too long for a batch. The protocol servers already check all

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::{Gate, GateConfig};
 use aklight_broker::config::Limits;
 use aklight_broker::doors::line::LineDoor;
 use aklight_common::BrokerId;
@@ -44,6 +45,7 @@ impl Broker {
             disk: disk.shared(),
             open_log: open_log(disk, clock.clone()),
             transport: Arc::new(NoPeers),
+            gate: Gate::new(GateConfig::OPEN, clock.clone()),
         };
         let addresses = Addresses { client: "here:7000".into(), http: "here:7070".into() };
         let door = Arc::new(Door::new(ID, Arc::new(Faults::new(false))));

@@ -15,7 +15,7 @@ use crate::writer::SETTLED_WAIT;
 
 /// A consumer that is registered on a connection.
 pub struct Consumer {
-    store: Arc<Store>,
+    access: Access,
     id: Arc<str>,
     /// Set if the consumer is persistent, which means that the cluster remembers how far it has read each partition.
     persistent: Option<Connected>,
@@ -26,12 +26,16 @@ impl Access {
     /// registered before continues at its stored position. Any other consumer starts at the end of the log.
     ///
     /// # Errors
-    /// When there are too many consumers, or its position cannot be determined or stored.
+    /// When the caller may not use the id of a persistent consumer, there are too many consumers, or
+    /// its position cannot be determined or stored.
     pub async fn register(
         &self,
         id: &str,
         persistent: bool,
     ) -> Result<(Consumer, Vec<Offset>), StoreError> {
+        if persistent {
+            self.check_consumer(id)?;
+        }
         let Store { sessions, partitions, .. } = &*self.store;
         let registered = async {
             if persistent && let Some(positions) = sessions.known(id).await? {
@@ -48,7 +52,7 @@ impl Access {
         // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
         let connected = persistent.then(|| sessions.connect(id.clone()));
         let positions = timeout(SETTLED_WAIT, registered).await.map_err(|_| late())??;
-        Ok((Consumer { store: self.store.clone(), id, persistent: connected }, positions))
+        Ok((Consumer { access: self.clone(), id, persistent: connected }, positions))
     }
 
     /// Waits until a consumer's acknowledgement and all earlier ones are durable. `number` is the serial number of that
@@ -67,7 +71,7 @@ impl Consumer {
     /// consumer.
     #[must_use]
     pub fn positions(&self) -> Option<Vec<Offset>> {
-        self.persistent.as_ref().and_then(|_| self.store.sessions.positions(&self.id))
+        self.persistent.as_ref().and_then(|_| self.access.store.sessions.positions(&self.id))
     }
 
     /// Processes an acknowledgement. `live` holds the subscriptions of the consumer on this connection. Returns a
@@ -82,7 +86,7 @@ impl Consumer {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<u64>, StoreError> {
-        let Store { sessions, partitions, .. } = &*self.store;
+        let Store { sessions, partitions, .. } = &*self.access.store;
         let known = partitions.find(partition)?;
         if offset >= known.end()
             // Wait for this broker's log to catch up before refusing the offset. The client may have read the
@@ -104,6 +108,7 @@ impl Consumer {
         if self.persistent.is_none() {
             return Ok(None);
         }
+        self.access.check_consumer(&self.id)?;
         if !sessions.metadata().knows(&self.id) {
             return Err(StoreError::NoConsumer(
                 "this consumer was forgotten while it was connected, and its positions are deleted: register it again"

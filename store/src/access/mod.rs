@@ -4,50 +4,33 @@
 //! door ─▶ store.access(caller) ─┬─ writer, write      records in
 //!                               ├─ reading            records out: live, newest, scans, by time
 //!                               ├─ consumers          registered consumers, and their positions
+//!                               ├─ accounts           users, keys and sessions
 //!                               └─ cluster, change    the brokers
 //! ```
 //!
-//! Every request of a client passes through this module, so this is the one place where rights can be checked. At
-//! present, everybody who reaches a port may do everything.
+//! Every request of a client passes through this module, so this is the place where rights are checked. A door gets a
+//! [`Caller`] from [`Store::admit`]. Rights are checked only at the broker that the client is connected to. Brokers
+//! trust each other, because each of them has the secret from which every key is derived.
 
+mod accounts;
 mod consumers;
 mod reading;
 
-use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use aklight_auth::{Caller, Permission, Rights};
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{self, Change, ClusterView, PartitionView};
 use crate::error::StoreError;
+use crate::read::newest;
 use crate::store::Store;
 use crate::writer::{self, Writer};
 
 pub use consumers::Consumer;
 pub use reading::Spans;
-
-/// The client that makes a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caller {
-    address: IpAddr,
-}
-
-impl Caller {
-    /// Creates a `Caller` for the client with this IP address.
-    #[must_use]
-    pub const fn at(address: IpAddr) -> Self {
-        Self { address }
-    }
-}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.address.fmt(f)
-    }
-}
 
 /// The handle through which one client's requests reach a store.
 #[derive(Clone)]
@@ -72,6 +55,28 @@ impl Store {
 }
 
 impl Access {
+    /// Returns the client on whose behalf the requests are made.
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Checks that the caller may use the sequences of a producer id. A [`Writer`] checks this too. A door calls it to
+    /// refuse a client before it sends records.
+    ///
+    /// # Errors
+    /// When the caller lacks the right.
+    pub fn register_producer(&self, id: &str) -> Result<(), StoreError> {
+        writer::check_producer(&self.caller, id)
+    }
+
+    fn check_consumer(&self, id: &str) -> Result<(), StoreError> {
+        let (action, needs) =
+            (format_args!("use the consumer id {id}"), format_args!("consumer {id}"));
+        self.caller.check(action, needs, |rights| rights.may_consume_as(id))?;
+        Ok(())
+    }
+
     /// Returns the current time for the timestamps of records, in microseconds since the Unix epoch.
     #[must_use]
     pub fn now_us(&self) -> u64 {
@@ -81,15 +86,16 @@ impl Access {
     /// Returns a writer, which collects records and stores them together.
     #[must_use]
     pub fn writer(&self) -> Writer {
-        Writer::new(self.store.clone())
+        Writer::new(self.store.clone(), Some(self.caller.clone()))
     }
 
     /// Makes sure that every broker of the cluster can read records with headers. Call it before such a record is added
     /// to a [`Writer`].
     ///
     /// # Errors
-    /// When a broker runs an older release.
-    pub async fn allow_headers(&self) -> Result<(), StoreError> {
+    /// When a broker runs an older release, or the caller may not write to `topic`, the topic of that record.
+    pub async fn allow_headers(&self, topic: &str) -> Result<(), StoreError> {
+        writer::check_topic_of(&self.caller, topic)?;
         control::allow_headers(&self.store).await
     }
 
@@ -118,7 +124,7 @@ impl Access {
         key: &[u8],
         payload: &[u8],
     ) -> Result<Offset, StoreError> {
-        let newest = self.newest(std::slice::from_ref(earlier));
+        let newest = newest::newest(&self.store.partitions, std::slice::from_ref(earlier));
         let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
         let partition = newest.map(|newest| newest.partition);
         self.write_to(partition, Record::new(topic, key, payload)).await
@@ -129,7 +135,7 @@ impl Access {
         partition: Option<PartitionId>,
         record: Record<'_>,
     ) -> Result<Offset, StoreError> {
-        let offset = writer::write(&self.store, partition, record).await?;
+        let offset = self.writer().write(partition, record).await?;
         self.store.stats.records_stored.inc();
         Ok(offset)
     }
@@ -160,8 +166,17 @@ impl Access {
     /// Changes the cluster. Returns a sentence that describes the change.
     ///
     /// # Errors
-    /// When the change was not made, or not in time.
+    /// When the caller may not make the change, or it was not made, or not in time.
     pub async fn change(&self, change: Change) -> Result<String, StoreError> {
+        let allows = |rights: &Rights| {
+            rights.has(Permission::Admin, &Pattern::all())
+                || matches!(&change, Change::ForgetConsumer(id) if rights.may_consume_as(id))
+        };
+        self.caller.check(&change, "admin #", allows)?;
+        // An open broker records no change of the cluster, because it does not know who makes it.
+        if self.caller.account_name().is_some() {
+            self.caller.record(&change.to_string());
+        }
         self.store.events.info("control", format!("{} asks to {change}", self.caller));
         control::change(&self.store, change).await
     }

@@ -1,8 +1,11 @@
 //! Reads records: live, the newest of each topic, in the order of the log, and by time.
+//!
+//! A read returns the topics that are both asked for and allowed. It is refused only if there can be no such topic.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use aklight_auth::Rights;
 use aklight_common::{Offset, PartitionId, Pattern};
 use tokio::sync::watch;
 
@@ -17,6 +20,32 @@ use crate::read::span::{self, Names};
 use crate::read::{Sink, barrier};
 
 impl Access {
+    /// Checks that the caller may read at least one topic that one of the patterns could match. Returns its rights.
+    ///
+    /// # Errors
+    /// When the caller may read none of them.
+    pub fn check_reading(&self, patterns: &[Pattern]) -> Result<Rights, StoreError> {
+        let first = patterns.first().map_or("#", Pattern::as_str);
+        let allows = |rights: &Rights| {
+            rights.is_unlimited() || patterns.iter().any(|one| !rights.readable(one).is_empty())
+        };
+        Ok(self.caller.check(format_args!("read {first}"), format_args!("read {first}"), allows)?)
+    }
+
+    /// Returns patterns for the topics that match one of `patterns` and that the caller may read.
+    fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
+        let rights = self.check_reading(patterns)?;
+        Ok(patterns.iter().flat_map(|pattern| rights.readable(pattern)).collect())
+    }
+
+    /// Returns the filter for a scan of the topics that match a pattern. It holds the caller's present rights.
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub fn filter(&self, pattern: &Pattern) -> Result<TopicFilter, StoreError> {
+        Ok(TopicFilter::new(pattern, self.check_reading(std::slice::from_ref(pattern))?))
+    }
+
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
     /// acknowledged or delivered to a client. If that cannot be confirmed within two seconds, the wait ends, and
     /// reads return the records that this broker has.
@@ -42,16 +71,18 @@ impl Access {
     /// partition.
     ///
     /// # Errors
-    /// When the log cannot be read at all.
+    /// When the log cannot be read at all, or the caller's credential was revoked.
     pub fn push(&self, live: &mut Live, sink: Sink<'_>) -> Result<Pushed, StoreError> {
+        live.restrict(self.caller.rights()?);
         live.push(&self.store.partitions, sink)
     }
 
     /// Like [`Self::push`], but passes whole batches to `take`, which processes their records itself.
     ///
     /// # Errors
-    /// When the log cannot be read at all, or `take` fails.
+    /// When the log cannot be read at all, the caller's credential was revoked, or `take` fails.
     pub fn push_batches(&self, live: &mut Live, take: Take<'_>) -> Result<Pushed, StoreError> {
+        live.restrict(self.caller.rights()?);
         live.push_batches(&self.store.partitions, take)
     }
 
@@ -63,21 +94,28 @@ impl Access {
 
     /// Returns the topics that match one of the patterns, sorted by name. Each topic comes with the position of
     /// its newest record.
-    #[must_use]
-    pub fn newest(&self, patterns: &[Pattern]) -> Vec<Newest> {
-        newest::newest(&self.store.partitions, patterns)
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub fn newest(&self, patterns: &[Pattern]) -> Result<Vec<Newest>, StoreError> {
+        Ok(newest::newest(&self.store.partitions, &self.readable(patterns)?))
     }
 
     /// Like [`Self::newest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
-    pub async fn newest_in_turns(&self, pattern: &Pattern) -> AllNewest {
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub async fn newest_in_turns(&self, pattern: &Pattern) -> Result<AllNewest, StoreError> {
+        let rights = self.check_reading(std::slice::from_ref(pattern))?;
         let mut all = AllNewest::default();
         for partition in self.store.partitions.iter() {
-            for topics in partition.topics.search(pattern) {
+            for mut topics in partition.topics.search(pattern) {
+                topics.retain(|(topic, _)| rights.may_read(topic.as_bytes()));
                 all.add(partition, topics);
                 tokio::task::yield_now().await;
             }
         }
-        all
+        Ok(all)
     }
 
     /// Passes the records in `newest` to `sink`, in the order of the log. Returns the number of records passed.
@@ -86,21 +124,37 @@ impl Access {
     /// # Errors
     /// When the disk does not answer, or a stored record cannot be decoded.
     pub fn show(&self, newest: &[Newest], sink: Sink<'_>) -> Result<u64, StoreError> {
-        newest::show(&self.store.partitions, newest, sink)
+        // The rights are checked again, because a long listing may outlast them.
+        let (rights, mut hidden) = (self.caller.rights()?, 0);
+        let found =
+            newest::show(&self.store.partitions, newest, &mut |partition, offset, record| {
+                if rights.may_read(record.topic.as_bytes()) {
+                    sink(partition, offset, record);
+                } else {
+                    hidden += 1;
+                }
+            })?;
+        Ok(found - hidden)
     }
 
     /// Returns the topics that match a pattern, each with its number of records.
-    pub async fn topics(&self, pattern: &Pattern) -> BTreeMap<String, u64> {
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
+        let rights = self.check_reading(std::slice::from_ref(pattern))?;
         let mut counts = BTreeMap::new();
         for partition in self.store.partitions.iter() {
             for topics in partition.topics.search(pattern) {
                 for (topic, stats) in topics {
-                    *counts.entry(topic).or_default() += stats.records;
+                    if rights.may_read(topic.as_bytes()) {
+                        *counts.entry(topic).or_default() += stats.records;
+                    }
                 }
                 tokio::task::yield_now().await;
             }
         }
-        counts
+        Ok(counts)
     }
 
     /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
@@ -147,32 +201,51 @@ impl Access {
 
     /// Prepares to read records by time. Selects the topics that match one of the patterns and had a record since
     /// `since_us` (microseconds since the Unix epoch). At most `budget` bytes are read from each partition.
-    #[must_use]
-    pub fn spans(&self, patterns: &[Pattern], since_us: u64, budget: usize) -> Spans<'_> {
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub fn spans(
+        &self,
+        patterns: &[Pattern],
+        since_us: u64,
+        budget: usize,
+    ) -> Result<Spans<'_>, StoreError> {
+        let patterns = &self.readable(patterns)?;
         let prepare =
             |partition| (partition, Names::of(partition, patterns, since_us, &|_| true), budget);
-        Spans(self.store.partitions.iter().map(prepare).collect())
+        Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
     }
 
     /// Returns the number of matching topics that had a record since `from_ms`. Only these topics get a line in
     /// the chart that [`Self::history`] returns.
-    #[must_use]
-    pub fn history_lines(&self, patterns: &[Pattern], from_ms: u64) -> usize {
-        history::lines(&self.store, patterns, from_ms)
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub fn history_lines(&self, patterns: &[Pattern], from_ms: u64) -> Result<usize, StoreError> {
+        Ok(history::lines(&self.store, &self.readable(patterns)?, from_ms))
     }
 
     /// Divides the period `span` (in Unix milliseconds) into at most `points` time steps for a chart.
-    #[must_use]
-    pub fn history_grid(&self, patterns: &[Pattern], span: Range<u64>, points: u64) -> Grid {
-        history::grid(&self.store, patterns, span, points)
-    }
-
-    /// Returns the values of the requested topics in a period.
     ///
     /// # Errors
-    /// When the disk does not answer.
+    /// When the caller may read none of these topics.
+    pub fn history_grid(
+        &self,
+        patterns: &[Pattern],
+        span: Range<u64>,
+        points: u64,
+    ) -> Result<Grid, StoreError> {
+        Ok(history::grid(&self.store, &self.readable(patterns)?, span, points))
+    }
+
+    /// Returns the values of the requested topics in a period. Whoever may read a topic also gets the values of its
+    /// rollups here.
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics, or the disk does not answer.
     pub fn history(&self, question: &HistoryQuestion) -> Result<Vec<Series>, StoreError> {
-        history::read(&self.store, question)
+        let patterns = self.readable(&question.patterns)?;
+        history::read(&self.store, &HistoryQuestion { patterns, ..question.clone() })
     }
 }
 

@@ -8,7 +8,7 @@
 //! Invariants: a broker id is never used for two disks; a change never leaves a cluster without a majority of live
 //! brokers; repeating a request does no harm.
 //!
-//! Not included: permissions. Every request comes through `access`, which is the place to check them.
+//! Not included: rights. Every request comes through `access`, which checks them.
 
 use std::fmt;
 use std::time::Duration;

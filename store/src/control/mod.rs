@@ -5,6 +5,7 @@
 //! - `quorum`: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - `keeper`: moves copies and leaders to the brokers that should have them
 //! - `consumers`: deletes the positions of a consumer when a user requests it, or when the consumer has expired
+//! - `audit`: writes the audit log
 //! - `level`: which formats may be written
 //! - `view`: the present state of the cluster, for users
 //! - `ready`: whether this broker can serve clients
@@ -12,6 +13,7 @@
 //! Every decision is a command in the metadata's log. The leaders of the Raft groups carry it out step by step, even if
 //! leaders change in the meantime.
 
+mod audit;
 mod change;
 mod consumers;
 mod keeper;
@@ -20,10 +22,11 @@ mod quorum;
 mod ready;
 mod view;
 
+pub use audit::keep_audit;
 pub use change::{Change, change};
 pub use consumers::expire_consumers;
 pub use keeper::keep;
-pub use level::allow_headers;
+pub use level::{allow_accounts, allow_headers};
 pub use ready::obstacles;
 pub use view::{
     BrokerState, BrokerView, ClusterView, GroupView, PartitionView, ReplicaView, partitions,

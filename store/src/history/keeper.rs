@@ -122,7 +122,7 @@ async fn write(
     };
     let records = tokio::task::spawn_blocking(read).await;
     let records = records.map_err(|error| StoreError::Broken(error.to_string()))??;
-    let mut writer = Writer::new(store.clone());
+    let mut writer = Writer::new(store.clone(), None);
     let mut bytes = 0;
     for (topic, payload) in records {
         let record = Record::new(&topic, topic.as_bytes(), &payload);

@@ -38,6 +38,7 @@ impl Foundation<'_> {
         Arc::new(Store {
             partitions,
             sessions,
+            gate: self.environment.gate.clone(),
             pulse: Arc::new(pulse),
             peers: self.peers.clone(),
             faults: self.door.faults().clone(),

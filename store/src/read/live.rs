@@ -16,6 +16,7 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
+use aklight_auth::Rights;
 use aklight_common::tree::PatternTree;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_log::Batch;
@@ -57,7 +58,9 @@ pub struct Live {
     seen: Vec<Offset>,
     // An upper bound for the positions of all subscriptions, by partition.
     furthest: Vec<Offset>,
-    // The number of times that a pattern was added or removed.
+    // The rights of the subscriber, as of the last push. Topics that it may not read match no subscription.
+    rights: Rights,
+    // The number of times that a pattern was added or removed, or the rights changed.
     changes: u64,
     is_costly: bool,
 }
@@ -144,6 +147,14 @@ impl Live {
     pub fn unsubscribe(&mut self, pattern: &Pattern) {
         self.places.remove(pattern);
         self.changes += 1;
+    }
+
+    /// Sets the rights for the following pushes.
+    pub(crate) fn restrict(&mut self, rights: Rights) {
+        if !self.rights.is_same(&rights) {
+            self.rights = rights;
+            self.changes += 1;
+        }
     }
 
     /// Returns how far this connection lags: the number of readable records that were not checked against its
@@ -280,8 +291,8 @@ impl Due<'_> {
         Ok(sent)
     }
 
-    /// Returns the number of times that a pattern was added or removed. A cached decision on whether a topic
-    /// is wanted is valid only until this number changes.
+    /// Returns the number of times that a pattern was added or removed, or the rights changed. A cached decision on
+    /// whether a topic is wanted is valid only until this number changes.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.live.changes
@@ -331,6 +342,9 @@ impl Due<'_> {
         topic: &str,
         visit: &mut dyn FnMut(&SubscriptionPosition) -> ControlFlow<()>,
     ) {
+        if !self.live.rights.may_read(topic.as_bytes()) {
+            return;
+        }
         let mut count = self.met.get();
         self.live.places.matches(topic, &mut count, visit);
         self.met.set(count);

@@ -4,6 +4,7 @@
 //! after a skipped part. They grow as long as each begins where the previous one ended. A scan may also
 //! return records that are not wanted, so its caller must check each record.
 
+use aklight_auth::{Permission, Rights};
 use aklight_common::matcher::Matcher;
 use aklight_common::record::StoredRecords;
 use aklight_common::{Offset, Pattern};
@@ -26,7 +27,9 @@ const TURN_BYTES_MAX: usize = 256 << 10;
 /// Decides which topics are wanted.
 pub struct TopicFilter {
     matcher: Matcher,
-    /// The same test as `matcher`, as a closure. The log calls it with the topic names in its indexes.
+    /// The rights of the reader. They are unlimited if they cover the whole pattern, which saves the check.
+    rights: Rights,
+    /// The same test as `has`, as a closure. The log calls it with the topic names in its indexes.
     test: Box<dyn Fn(&str) -> bool + Send + Sync>,
     /// Searches the bytes of a batch for the topic's name, if only one topic is wanted. This takes a fraction of the
     /// time needed to go through the batch's records.
@@ -34,20 +37,22 @@ pub struct TopicFilter {
 }
 
 impl TopicFilter {
-    /// Creates a filter for the topics that match a pattern.
-    #[must_use]
-    pub fn new(pattern: &Pattern) -> Self {
+    /// Creates a filter for the topics that match a pattern and may be read.
+    pub(crate) fn new(pattern: &Pattern, rights: Rights) -> Self {
+        let rights = if rights.has(Permission::Read, pattern) { Rights::UNLIMITED } else { rights };
         let only = pattern.as_literal().map(|topic| Finder::new(topic).into_owned());
-        let of_indexes = Matcher::new(pattern);
-        let test = Box::new(move |topic: &str| of_indexes.matches(topic.as_bytes()));
-        Self { matcher: Matcher::new(pattern), test, only }
+        let (of_indexes, allowed) = (Matcher::new(pattern), rights.clone());
+        let test = Box::new(move |topic: &str| {
+            of_indexes.matches(topic.as_bytes()) && allowed.may_read(topic.as_bytes())
+        });
+        Self { matcher: Matcher::new(pattern), rights, test, only }
     }
 
     /// Whether a topic is wanted.
     #[inline]
     #[must_use]
     pub fn has(&self, topic: &[u8]) -> bool {
-        self.matcher.matches(topic)
+        self.matcher.matches(topic) && self.rights.may_read(topic)
     }
 
     fn only(&self) -> Option<&str> {

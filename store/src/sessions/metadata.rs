@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 
+use aklight_auth::{Directory, DirectoryChange, Gate};
 use aklight_common::{BrokerId, Offset};
 use aklight_log::{BatchKind, Log};
 use bytes::Bytes;
@@ -24,7 +26,11 @@ use crate::replication::{Committed, GroupId, Machine, too_new};
 /// |---|---|
 /// | 0 | 0.1.0 before December 2026 |
 /// | 1 | [`MetaCommand::Forget`]; records with [extras](aklight_common::record::Extras) |
-pub const FORMAT_LEVEL: u32 = 1;
+/// | 2 | [`MetaCommand::Accounts`] |
+pub const FORMAT_LEVEL: u32 = 2;
+
+/// The first format level at which the metadata holds accounts and sessions.
+pub const LEVEL_ACCOUNTS: u32 = 2;
 
 /// The first format level at which persistent consumers can be removed.
 pub const LEVEL_FORGET: u32 = 1;
@@ -93,6 +99,8 @@ pub enum MetaCommand {
         /// The consumer's id.
         consumer: String,
     },
+    /// Changes an account or a session.
+    Accounts(DirectoryChange),
     /// Records how far consumers have processed records.
     Acknowledge {
         /// For each acknowledgement: the consumer, the partition, and the first offset that is not acknowledged yet.
@@ -166,20 +174,36 @@ struct Metadata {
     /// expired. One broker decides, and writes a command that names the consumer to remove.
     #[serde(default)]
     heard_us: BTreeMap<String, u64>,
+    #[serde(default, skip_serializing_if = "Directory::is_new")]
+    directory: Directory,
 }
 
 /// The metadata that results from the committed commands.
 pub struct MetadataMachine {
     log: Log,
+    gate: Arc<Gate>,
     state: RwLock<Metadata>,
     changes: watch::Sender<u64>,
 }
 
 impl MetadataMachine {
-    /// Creates the state machine for the metadata's log, with an empty state.
+    /// Creates the state machine for the metadata's log, with an empty state. The gate is told every change of the
+    /// accounts before the command counts as applied.
     #[must_use]
-    pub fn new(log: Log) -> Self {
-        Self { log, state: RwLock::default(), changes: watch::channel(0).0 }
+    pub fn new(log: Log, gate: Arc<Gate>) -> Self {
+        Self { log, gate, state: RwLock::default(), changes: watch::channel(0).0 }
+    }
+
+    /// Gives the gate the accounts and sessions as they are now.
+    pub fn tell_gate(&self) {
+        // The lock is held until the gate has the accounts, so that older ones cannot replace newer ones.
+        let state = self.state.read();
+        self.gate.set_directory(Arc::new(state.directory.clone()));
+    }
+
+    /// Whether the accounts and sessions show the effect of a change.
+    pub fn has_applied(&self, change: &DirectoryChange) -> bool {
+        self.state.read().directory.has_applied(change)
     }
 
     /// Returns the number of partitions, or `None` if the cluster is not created yet.
@@ -262,9 +286,12 @@ impl MetadataMachine {
 }
 
 impl Metadata {
-    /// Applies a command that was proposed at `time_us`.
-    fn change(&mut self, command: MetaCommand, time_us: u64) {
+    /// Applies the command of the log entry `index`, which was proposed at `time_us`.
+    fn change(&mut self, command: MetaCommand, index: u64, time_us: u64) {
         match command {
+            MetaCommand::Accounts(change) => {
+                self.directory.apply(change, index, time_us / 1_000_000)
+            }
             MetaCommand::Create { partitions, brokers } => {
                 if self.partitions.is_none() {
                     self.partitions = Some(partitions);
@@ -358,7 +385,11 @@ impl Machine for MetadataMachine {
         if let MetaCommand::Raise { level } = command {
             check_level(level)?;
         }
-        self.state.write().change(command, entry.body.first_time_us);
+        let changes_accounts = matches!(command, MetaCommand::Accounts(_));
+        self.state.write().change(command, entry.index.0, entry.body.first_time_us);
+        if changes_accounts {
+            self.tell_gate();
+        }
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
@@ -383,6 +414,7 @@ impl Machine for MetadataMachine {
     fn restore(&self, _next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
         if !checkpoint.is_empty() {
             *self.state.write() = read_checkpoint(checkpoint)?;
+            self.tell_gate();
             self.changes.send_modify(|changes| *changes += 1);
         }
         Ok(())
@@ -441,12 +473,12 @@ mod tests {
     #[test]
     fn a_consumer_that_was_forgotten_begins_anew() {
         let mut state = Metadata::default();
-        state.change(register("gone", vec![1], None), 1);
-        state.change(register("stays", vec![1], None), 2);
-        state.change(MetaCommand::Forget { consumer: "gone".to_owned() }, 3);
-        state.change(acknowledge(&[("gone", 0, 5)]), 4);
+        state.change(register("gone", vec![1], None), 0, 1);
+        state.change(register("stays", vec![1], None), 0, 2);
+        state.change(MetaCommand::Forget { consumer: "gone".to_owned() }, 0, 3);
+        state.change(acknowledge(&[("gone", 0, 5)]), 0, 4);
         assert!(!state.consumers.contains_key("gone") && !state.heard_us.contains_key("gone"));
-        state.change(register("gone", vec![9], None), 5);
+        state.change(register("gone", vec![9], None), 0, 5);
         assert_eq!((&state.consumers["gone"], &state.consumers["stays"]), (&vec![9], &vec![1]));
     }
 
@@ -464,11 +496,11 @@ mod tests {
     #[test]
     fn what_was_acknowledged_never_goes_back() {
         let mut state = Metadata::default();
-        state.change(register("c", vec![5, 6], None), 1);
-        state.change(register("c", vec![9, 9], None), 2);
+        state.change(register("c", vec![5, 6], None), 0, 1);
+        state.change(register("c", vec![9, 9], None), 0, 2);
         assert_eq!(state.consumers["c"], [5, 6], "the first registration counts");
         for next in [8, 7] {
-            state.change(acknowledge(&[("c", 1, next), ("gone", 0, 1)]), 3);
+            state.change(acknowledge(&[("c", 1, next), ("gone", 0, 1)]), 0, 3);
         }
         assert_eq!(state.consumers["c"], [5, 8]);
     }
@@ -479,11 +511,11 @@ mod tests {
         let state = serde_json::from_str(r#"{"consumers":{"old":[1],"older":[1]}}"#);
         let mut state: Metadata = state.expect("a state");
         assert!(state.heard_us.is_empty());
-        state.change(register("new", vec![1], None), 5);
-        state.change(acknowledge(&[("old", 0, 2), ("gone", 0, 2)]), 6);
-        state.change(register("new", vec![1], None), 7);
+        state.change(register("new", vec![1], None), 0, 5);
+        state.change(acknowledge(&[("old", 0, 2), ("gone", 0, 2)]), 0, 6);
+        state.change(register("new", vec![1], None), 0, 7);
         assert_eq!(["older", "old", "new"].map(|id| state.heard_us[id]), [5, 6, 7]);
-        state.change(register("newest", vec![1], Some("older")), 8);
+        state.change(register("newest", vec![1], Some("older")), 0, 8);
         assert!(!state.heard_us.contains_key("older"));
         assert!(state.consumers.len() == 3 && !state.consumers.contains_key("older"));
     }
@@ -496,7 +528,7 @@ mod tests {
         };
         let machine = |commands: Vec<MetaCommand>| {
             let mut state = Metadata::default();
-            commands.into_iter().for_each(|command| state.change(command, 1));
+            commands.into_iter().for_each(|command| state.change(command, 0, 1));
             state
         };
         let create = MetaCommand::Create { partitions: 2, brokers: [(1, info("a"))].into() };

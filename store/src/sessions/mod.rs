@@ -26,7 +26,8 @@ use crate::stamp::Stamp;
 
 pub use expiry::{Expiry, Overdue};
 pub use metadata::{
-    BrokerInfo, FORMAT_LEVEL, LEVEL_FORGET, LEVEL_HEADERS, MetaCommand, MetadataMachine, Standing,
+    BrokerInfo, FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, MetaCommand,
+    MetadataMachine, Standing,
 };
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
@@ -249,7 +250,7 @@ impl Sessions {
             return Err(SessionError::TooMany);
         }
         self.write(&register(id, &ends)).await?;
-        self.checkpoint_due.notify_one();
+        self.checkpoint_soon();
         self.machine
             .positions(id)
             .ok_or_else(|| SessionError::Unavailable("the consumer was deleted again".to_owned()))
@@ -359,6 +360,11 @@ impl Sessions {
     #[must_use]
     pub fn metadata(&self) -> &Arc<MetadataMachine> {
         &self.machine
+    }
+
+    /// Asks for a checkpoint, so that a change that is hard to repeat has a second copy on this disk.
+    pub fn checkpoint_soon(&self) {
+        self.checkpoint_due.notify_one();
     }
 
     /// Writes checkpoints in the background when they are due. A checkpoint is a second copy of the metadata on this

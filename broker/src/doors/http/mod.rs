@@ -25,8 +25,9 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use aklight_auth::{Attempt, Credential};
 use aklight_common::clock::SharedClock;
-use aklight_store::{Access, Caller, Store, Telemetry};
+use aklight_store::{Access, Store, Telemetry};
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
 use axum::http::request::Parts;
@@ -71,7 +72,10 @@ where
         let ConnectInfo(lease) = ConnectInfo::<Lease>::from_request_parts(request, state)
             .await
             .map_err(|_| Problem::passing("the connection has no address"))?;
-        Ok(Self(store.access(Caller::at(lease.from()))))
+        let attempt = Attempt { credential: Credential::None, from: lease.from(), action: "HTTP" };
+        Ok(Self(
+            store.access(store.admit(&attempt).await.map_err(aklight_store::StoreError::from)?),
+        ))
     }
 }
 

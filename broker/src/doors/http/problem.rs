@@ -48,7 +48,7 @@ impl From<StoreError> for Problem {
                 StatusCode::BAD_REQUEST
             }
             StoreError::NoConsumer(_) => StatusCode::NOT_FOUND,
-            StoreError::Forbidden(_) => StatusCode::FORBIDDEN,
+            StoreError::Forbidden(_) | StoreError::Denied(_) => StatusCode::FORBIDDEN,
             StoreError::Refused(_) => StatusCode::CONFLICT,
             StoreError::Busy(_) | StoreError::Unavailable(_) | StoreError::Unknown(_) => {
                 StatusCode::SERVICE_UNAVAILABLE

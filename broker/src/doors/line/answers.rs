@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use aklight_common::wire::{AckLines, Command, ErrorCode, ProducerMode, Reply, WireError};
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
-use aklight_store::reading::{Live, SUBSCRIPTIONS_MAX, TopicFilter};
+use aklight_store::reading::{Live, SUBSCRIPTIONS_MAX};
 use aklight_store::{
-    Access, BrokerState, Caller, Change, Consumer, Outcome, PartitionView, Placed,
+    Access, BrokerState, Change, Consumer, Outcome, PartitionView, Placed, StoreError,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -63,6 +63,7 @@ enum Wake {
 impl Answers {
     pub(super) fn new(
         door: Arc<LineDoor>,
+        store: Access,
         out: Outbox,
         place: Arc<Place>,
         ended: CancellationToken,
@@ -70,7 +71,7 @@ impl Answers {
         let partitions = (0..).map(PartitionId).take(door.store.partitions());
         Self {
             ack_lines: partitions.map(AckLines::of).collect(),
-            store: door.store.access(Caller::at(place.from())),
+            store,
             door,
             out,
             mode: ProducerMode::Each,
@@ -116,7 +117,9 @@ impl Answers {
             }
             self.out.flush_when_large().await?;
         }
-        if self.place.lost().is_cancelled() {
+        if let Err(denial) = self.store.caller().rights() {
+            self.out.push(&Reply::Err(refusal::of_denial(&denial)));
+        } else if self.place.lost().is_cancelled() {
             self.out.push(&Reply::Err(ErrorCode::Busy.with(
                 "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
             )));
@@ -172,6 +175,8 @@ impl Answers {
                 }
                 pushed.more
             }
+            // The credential was revoked, and the connection is about to end.
+            Err(StoreError::Denied(_)) => false,
             Err(error) => {
                 // Reading the log failed. The subscriptions keep their position, so the read is tried again after the
                 // next commit.
@@ -304,8 +309,8 @@ impl Answers {
             }
             Command::Ack { offset, partition, .. } => self.ack(partition, offset).await?,
             Command::Fetch { pattern, offset, partition, max, wait_ms } => {
-                let wanted = TopicFilter::new(&checked(pattern)?);
-                let request = FetchRequest { wanted, offset, partition, max, wait_ms };
+                let pattern = checked(pattern)?;
+                let request = FetchRequest { pattern, offset, partition, max, wait_ms };
                 listing::fetch(&self.store, &request, &self.ended, &mut self.out).await?;
             }
             Command::Last { pattern } => {
@@ -320,8 +325,13 @@ impl Answers {
                 self.out.push(&Reply::Pong(token));
             }
             Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
-            // A broker without authentication accepts any token, so that clients need no special case for it.
-            Command::Auth { .. } => self.out.push(&Reply::Ok),
+            // An open broker accepts any token, so that clients need no special case for it.
+            Command::Auth { .. } if self.door.store.gate().is_open() => self.out.push(&Reply::Ok),
+            Command::Auth { .. } => {
+                let text =
+                    "this connection has already logged in: open another one for another key";
+                return Err(ErrorCode::BadCommand.with(text).into());
+            }
             Command::Headers => {
                 self.out.show_headers();
                 self.out.push(&Reply::Ok);
@@ -350,6 +360,9 @@ impl Answers {
                 "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions: use a wildcard, or another connection"
             )));
         }
+        self.store
+            .check_reading(std::slice::from_ref(pattern))
+            .map_err(|e| refusal::of_store(&e))?;
         if self.consumer.is_none() && self.live.is_empty() {
             // A new subscription starts at the end of the log. This broker's copy of the log may lag behind, so wait
             // until it is up to date.

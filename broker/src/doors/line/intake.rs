@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::wire::{Command, ErrorCode, Line, LineCutter, WireError};
-use aklight_store::{Access, Caller, PERMIT_BYTES, permits};
+use aklight_store::{Access, PERMIT_BYTES, StoreError, permits};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -81,6 +81,7 @@ struct Ended;
 impl Intake {
     pub(super) fn new(
         door: Arc<LineDoor>,
+        store: Access,
         socket: Reading,
         queue: mpsc::Sender<Queued>,
         place: Arc<Place>,
@@ -89,7 +90,6 @@ impl Intake {
         let line_bytes_max = door.limits.line_bytes_max;
         let own_bytes = OWN_BYTES_MIN.max(2 * line_bytes_max) + 2 * READ_BYTES_MAX;
         let own_permits = permits(own_bytes);
-        let store = door.store.access(Caller::at(place.from()));
         Self {
             socket,
             cutter: LineCutter::new(line_bytes_max),
@@ -179,6 +179,11 @@ impl Intake {
 
     async fn take_lines(&mut self) -> Result<(), Ended> {
         let lines = self.cutter.lines();
+        if self.store.caller().is_paced() {
+            let count = memchr::memchr_iter(b'\n', lines.bytes()).count();
+            let paced = self.store.caller().pace(count as u64, lines.bytes().len() as u64);
+            self.ended.run_until_cancelled(paced).await.ok_or(Ended)?;
+        }
         self.run.read_from(lines.bytes());
         for line in lines.iter() {
             match line {
@@ -230,17 +235,24 @@ impl Intake {
         // The producer's id is remembered immediately, because the next command may be a PRODUCE_ONCE, which needs the
         // id.
         if let Command::RegisterProducer { id, .. } = &command {
+            if let Err(error) = self.store.register_producer(id) {
+                return self.queue_refusal(refusal::of_store(&error)).await;
+            }
             self.producer = Some((*id).into());
         }
         self.place.note_valid();
-        if let Command::ProduceWith { with, .. } = &command {
+        if let Command::ProduceWith { with, topic, .. } = &command {
             let is_taken = with.sequence.is_none() || self.producer.is_some();
             if is_taken && !with.extras.get().is_none() {
                 if self.headers_allowed.is_none() {
                     // The first record with headers may have to wait until the cluster allows headers. `end_run` passes
                     // the earlier records to their partitions now, so that they are not delayed too.
                     self.end_run().await?;
-                    let allowed = self.store.allow_headers().await;
+                    let allowed = self.store.allow_headers(topic).await;
+                    if let Err(error @ StoreError::Denied(_)) = &allowed {
+                        // This refusal concerns one topic, so it is not cached.
+                        return self.queue_refusal(refusal::of_store(error)).await;
+                    }
                     self.headers_allowed = Some(allowed.map_err(|e| refusal::of_store(&e)));
                 }
                 if let Some(Err(error)) = self.headers_allowed.clone() {

@@ -14,11 +14,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::Caller;
 use aklight_common::clock::SharedClock;
 use aklight_common::wire::{ErrorCode, Reply, WireError};
 use aklight_store::Fault;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -28,6 +29,7 @@ use tokio_util::task::TaskTracker;
 use super::LineDoor;
 use super::answers::Answers;
 use super::intake::{Intake, Reading, WORK_MAX};
+use super::login;
 use super::outbox::{Outbox, Writing};
 use crate::places::{Noting, Place, Places};
 
@@ -147,21 +149,36 @@ async fn converse_on(socket: TcpStream, door: Arc<LineDoor>, place: Place) -> io
 /// # Errors
 /// When the client has disconnected, or the broker has cut it off ([`io::ErrorKind::TimedOut`]).
 pub async fn converse(
-    reading: Reading,
-    writing: Writing,
+    mut reading: Reading,
+    mut writing: Writing,
     door: Arc<LineDoor>,
     place: Arc<Place>,
 ) -> io::Result<()> {
+    let ended = door.store.stopping().child_token();
+    // A connection that has not logged in gives its place to any other client that needs it.
+    place.serve(false);
+    let admitted = tokio::select! {
+        biased;
+        admitted = login::admit(&door.store, place.from(), &mut reading, &mut writing) => admitted?,
+        () = place.lost().cancelled() => return Ok(()),
+        () = ended.cancelled() => return Ok(()),
+    };
+    let Some(admitted) = admitted else {
+        let closed = async { writing.shutdown().await.and(read_to_end(reading).await) };
+        return timeout(LINGER, closed).await.unwrap_or(Ok(()));
+    };
+    place.serve(true);
+    let access = door.store.access(admitted.caller.clone());
     let (queue, work) = mpsc::channel(WORK_MAX);
     let out = Outbox::new(writing, door.limits.stalled_max);
-    let ended = door.store.stopping().child_token();
-    let intake = Intake::new(door.clone(), reading, queue, place.clone(), ended.clone());
+    let intake =
+        Intake::new(door.clone(), access.clone(), reading, queue, place.clone(), ended.clone());
     let intake = tokio::spawn(intake.read());
     let mut fault = door.store.fault();
-    let answers = Answers::new(door.clone(), out, place.clone(), ended.clone());
+    let answers = Answers::new(door.clone(), access, out, place.clone(), ended.clone());
     let answered = tokio::select! {
         answered = answers.run(work) => answered,
-        () = outstay(&place, &ended) => Err(io::ErrorKind::ConnectionAborted.into()),
+        () = outstay(&place, &admitted.caller, &ended) => Err(io::ErrorKind::ConnectionAborted.into()),
         Ok(_) = fault.wait_for(|fault| *fault == Some(Fault::Dead)) => {
             Err(io::ErrorKind::ConnectionAborted.into())
         }
@@ -180,10 +197,10 @@ pub async fn converse(
     answered
 }
 
-/// Waits until the broker evicts this connection to make room for another client. Then cancels `ended`, and
-/// waits for `LINGER` so that the reason can be sent to the client.
-async fn outstay(place: &Place, ended: &CancellationToken) {
-    place.lost().cancelled().await;
+/// Waits until the broker evicts this connection to make room for another client, or the caller's credential is
+/// revoked. Then cancels `ended`, and waits for `LINGER` so that the reason can be sent to the client.
+async fn outstay(place: &Place, caller: &Caller, ended: &CancellationToken) {
+    place.lost().run_until_cancelled(caller.revoked()).await;
     ended.cancel();
     tokio::time::sleep(LINGER).await;
 }

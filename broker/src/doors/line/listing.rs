@@ -22,7 +22,7 @@ use super::refusal;
 /// A decoded FETCH command.
 pub struct FetchRequest {
     /// The topics wanted.
-    pub wanted: TopicFilter,
+    pub pattern: Pattern,
     /// The first offset wanted.
     pub offset: Offset,
     /// The partition wanted. `None` means all partitions.
@@ -60,6 +60,7 @@ pub async fn fetch(
     ended: &CancellationToken,
     out: &mut Outbox,
 ) -> Result<(), ListingError> {
+    let mut wanted = store.filter(&request.pattern)?;
     let mut next = store.begin(request.partition, request.offset)?;
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
@@ -72,7 +73,7 @@ pub async fn fetch(
         commits.borrow_and_update();
         let mut refused = None;
         for place in &mut next {
-            let mut scanned = scan(store, &request.wanted, place, max - sent, out).await;
+            let mut scanned = scan(store, &wanted, place, max - sent, out).await;
             if let Ok(found) = scanned
                 && sent + found < max
                 && !is_current
@@ -82,7 +83,7 @@ pub async fn fetch(
                 sent += found;
                 store.before_reading(request.partition).await;
                 is_current = true;
-                scanned = scan(store, &request.wanted, place, max - sent, out).await;
+                scanned = scan(store, &wanted, place, max - sent, out).await;
             }
             match scanned {
                 Ok(found) => sent += found,
@@ -105,6 +106,8 @@ pub async fn fetch(
             () = &mut out_of_time => break,
             () = ended.cancelled() => break,
         }
+        // The rights may have changed during the wait.
+        wanted = store.filter(&request.pattern)?;
     }
     out.push(&Reply::End { count: sent, next: Some(next) });
     Ok(())
@@ -179,7 +182,7 @@ pub fn message<'a>(partition: PartitionId, offset: Offset, record: &Record<'a>) 
 pub async fn last(store: &Access, pattern: &Pattern, out: &mut Outbox) -> Result<(), ListingError> {
     store.before_reading(None).await;
     let mut count = 0;
-    for newest in store.newest_in_turns(pattern).await {
+    for newest in store.newest_in_turns(pattern).await? {
         let mut send = |partition, offset, record: &Record<'_>| {
             let extras = if out.shows_headers() { record.extras } else { Extras::NONE };
             out.push(&message(partition, offset, &Record { extras, ..*record }));
@@ -202,7 +205,7 @@ pub async fn topics(
     out: &mut Outbox,
 ) -> Result<(), ListingError> {
     store.before_reading(None).await;
-    let counts = store.topics(pattern).await;
+    let counts = store.topics(pattern).await?;
     let count = counts.len() as u64;
     for (name, records) in counts {
         out.push(&Reply::Topic { name: &name, records });

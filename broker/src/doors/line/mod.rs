@@ -1,7 +1,7 @@
 //! The line protocol over TCP.
 //!
 //! ```text
-//! socket ─▶ intake ─▶ queue of `Work` ─▶ answers ─▶ outbox ─▶ socket
+//! socket ─▶ login ─▶ intake ─▶ queue of `Work` ─▶ answers ─▶ outbox ─▶ socket
 //! ```
 //!
 //! A connection has two tasks with a queue between them. `intake` decodes the commands, and passes records to their
@@ -13,7 +13,7 @@
 //! records that are being stored share the budget of the store. The outbox limits the output. If a client stops
 //! reading, the broker stops reading from it.
 //!
-//! `listing` answers FETCH, LAST and TOPICS. `shared` turns records into lines once for all subscribers, and `due`
+//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `shared` turns records into lines once for all subscribers, and `due`
 //! selects those that one connection gets.
 
 mod answers;
@@ -22,6 +22,7 @@ mod intake;
 mod lines;
 mod listener;
 mod listing;
+mod login;
 mod outbox;
 mod refusal;
 mod run;

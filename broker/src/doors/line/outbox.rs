@@ -156,6 +156,11 @@ impl Outbox {
                 Err(_) => return self.cut_off(written).await,
             }
         }
+        // TLS keeps the bytes that the socket has not taken until it is flushed.
+        match timeout(self.stalled_max, self.socket.flush()).await {
+            Ok(flushed) => flushed?,
+            Err(_) => return self.cut_off(written).await,
+        }
         self.restart();
         Ok(())
     }
@@ -176,7 +181,7 @@ impl Outbox {
     /// Ends the output. The client reads everything that was written, then the end of the stream.
     pub async fn close(&mut self) {
         // This fails if the client has closed the connection first. Then there is nothing to close.
-        let _ = self.socket.shutdown().await;
+        let _ = timeout(FAREWELL, self.socket.shutdown()).await;
     }
 
     fn end_acks(&mut self) {
@@ -201,7 +206,8 @@ impl Outbox {
         ));
         Reply::Err(error).encode(&mut farewell);
         self.restart();
-        let _ = timeout(FAREWELL, self.socket.write_all(&farewell)).await;
+        let sent = async { self.socket.write_all(&farewell).await.and(self.socket.flush().await) };
+        let _ = timeout(FAREWELL, sent).await;
         Err(io::ErrorKind::TimedOut.into())
     }
 }

@@ -65,14 +65,14 @@ pub(super) async fn answer(
     let Patterns(patterns) = question.r#match;
     let behind_ms = question.behind.unwrap_or_default();
     let read = api.read(store, move |store| {
-        let lines = store.history_lines(&patterns, from) * fields.len();
+        let lines = store.history_lines(&patterns, from)? * fields.len();
         if lines > LINES_MAX {
             return Err(Problem::nonsense(format!(
                 "this request asks for {lines} lines, but an answer has at most {LINES_MAX}: use a narrower pattern, or fewer fields"
             )));
         }
         let points = points.min(STEPS_MAX / (lines as u64).max(1));
-        let grid = store.history_grid(&patterns, from..to, points);
+        let grid = store.history_grid(&patterns, from..to, points)?;
         let history::Grid { from_ms, to_ms, step_ms } = grid;
         let series =
             store.history(&history::HistoryQuestion { patterns, fields, grid, behind_ms })?;

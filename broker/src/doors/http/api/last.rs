@@ -66,7 +66,7 @@ pub(super) async fn answer(
     let from_us = from.map_or(0, |Moment(ms)| ms * 1000);
     let read = api.read(store, move |store| {
         let mut listing = Listing::default();
-        let mut all = store.newest(&patterns);
+        let mut all = store.newest(&patterns)?;
         let is_left = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         all.retain(|newest| newest.time_us >= from_us && is_left(&newest.topic));
         // The records are sorted newest first. So if the reply cannot hold them all, it omits the topics that have been

@@ -60,6 +60,7 @@ pub(super) async fn answer(
     asked: Asked<LiveQuery>,
 ) -> Result<Response, Problem> {
     let Patterns(patterns) = parameters(asked)?.r#match;
+    store.check_reading(&patterns)?;
     let place = api.streams.take(lease.from()).ok_or_else(|| {
         Problem::passing(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;

@@ -95,7 +95,7 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     let from = question.from.map(|Moment(ms)| ms * 1000);
     let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(BACK_US));
     let limit = question.limit.unwrap_or(LIMIT_DEFAULT);
-    let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX);
+    let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX)?;
     let (mut end, mut length) = (to, PIECE_US);
     // The records that were found, the newest first. Each is paired with its sort key (time, partition and offset), so
     // that records from different partitions can be ordered.

@@ -45,7 +45,7 @@ pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreEr
     let now_us = store.now_us();
     let find = |pattern| {
         let pattern = Pattern::new(pattern).into_iter().collect::<Vec<_>>();
-        store.newest(&pattern)
+        store.newest(&pattern).unwrap_or_default()
     };
     // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
     // removed days ago. Topics whose newest record is older than `UNREAD_US` are therefore skipped.
