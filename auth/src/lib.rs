@@ -15,6 +15,7 @@
 
 mod account;
 mod audit;
+mod authority;
 mod caller;
 mod denial;
 mod directory;
@@ -29,6 +30,7 @@ mod token;
 
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
+pub use authority::Issued;
 pub use caller::Caller;
 pub use denial::Denial;
 pub use directory::{Directory, DirectoryChange, Session};

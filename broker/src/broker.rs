@@ -1,7 +1,7 @@
 //! Starts and stops the parts of the broker in a safe order, using the real disk and the real network.
 //!
 //! At the start, the broker first opens its ports, so that it detects a port conflict before it does any
-//! work. Then it serves HTTP and other brokers, and starts the node, which is the store with its
+//! work. Then it finds its secret, serves HTTP and other brokers, and starts the node, which is the store with its
 //! replication. Only then does it accept clients. On SIGTERM, it first stops accepting clients, then sends
 //! the pending replies, and then stops the node.
 
@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aklight_auth::{Gate, GateConfig};
+use aklight_auth::Gate;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_common::private;
 use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED, EXIT_USAGE};
@@ -32,11 +32,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{BrokerArgs, BrokerConfig, is_local, is_loopback};
+use crate::config::{BrokerArgs, BrokerConfig};
 use crate::doors::line::{self, LineDoor};
 use crate::doors::{http, peer};
 use crate::memory;
+use crate::opening::{Opening, OpeningError, page_url};
 use crate::runtime;
+use crate::tls::{CertificateError, Keeper};
 
 /// The number of file descriptors reserved for the logs' small files, listeners, connections to other
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
@@ -66,6 +68,12 @@ pub enum StartError {
         /// Advice for the user; may be empty.
         hint: &'static str,
     },
+    /// The broker has no usable secret.
+    #[error(transparent)]
+    Opening(#[from] OpeningError),
+    /// The broker's certificate cannot be used.
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
     /// The node (the store with its replication) does not start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -79,7 +87,7 @@ pub struct Broker {
     serving: JoinHandle<()>,
     admin: JoinHandle<io::Result<()>>,
     peers: Option<JoinHandle<io::Result<()>>>,
-    _returning: AbortOnDropHandle<()>,
+    _background: [AbortOnDropHandle<()>; 2],
 }
 
 impl Broker {
@@ -101,11 +109,13 @@ impl Broker {
         let advertised = advertise(config.advertise.as_deref(), address);
         let addresses = Addresses { http: beside(&advertised, http_address), client: advertised };
         let events = telemetry.events.clone();
-        let peer_address = peer_listener.as_ref().map(bound);
-        let all = [Some(address), Some(http_address), peer_address];
-        if let Some(text) = reach(&all, config.advertise.as_deref()) {
-            events.warn("network", text);
-        }
+        let opening = Opening::decide(&config, &addresses.client, clock.clone())?;
+        let keeper = Keeper::new(opening.sources.clone(), opening.gate.clone(), clock.clone())?;
+        let acceptor = keeper.acceptor(config.http.requires_tls);
+        let tls = keeper.peers(config.security.insecure);
+        let keeping = AbortOnDropHandle::new(tokio::spawn(keeper.keep(events.clone())));
+        opening.announce(&config, address, &events);
+        let page = page_url(&config, http_address, &addresses.http);
         let stopping = CancellationToken::new();
         let store = Arc::new(OnceLock::new());
         let http_door = http::HttpDoor::new(
@@ -114,28 +124,28 @@ impl Broker {
             config.http.clone(),
             clock.clone(),
             stopping.clone(),
+            opening.gate.clone(),
         );
-        let admin = tokio::spawn(http::serve(http_listener, http_door, clock.clone()).map(Ok));
+        let admin = http::serve(http_listener, acceptor.clone(), http_door, clock.clone());
+        let admin = tokio::spawn(admin.map(Ok));
         let faults = Arc::new(Faults::new(config.allow_faults));
         let door = Arc::new(Door::new(config.store.broker, faults));
         let peers = peer_listener.map(|listener| {
             let opened = Arc::new(Opened(door.clone()));
-            tokio::spawn(peer::serve(listener, opened, clock.clone(), stopping.clone()))
+            tokio::spawn(peer::serve(
+                listener,
+                tls.clone(),
+                opened,
+                clock.clone(),
+                stopping.clone(),
+            ))
         });
-        let transport: Arc<dyn PeerTransport> =
-            if peers.is_some() { Arc::new(peer::GrpcTransport::new()) } else { Arc::new(NoPeers) };
-        let environment = Environment {
-            disk: RealDisk::shared(),
-            open_log: Arc::new({
-                let clock = clock.clone();
-                move |dir: &Path, options: LogOptions| {
-                    Log::open(RealDisk::shared(), dir, options, clock.clone())
-                }
-            }),
-            clock: clock.clone(),
-            transport,
-            gate: Gate::new(GateConfig::OPEN, clock.clone()),
+        let transport: Arc<dyn PeerTransport> = if peers.is_some() {
+            Arc::new(peer::GrpcTransport::with(tls))
+        } else {
+            Arc::new(NoPeers)
         };
+        let environment = environment(clock.clone(), transport, opening.gate.clone());
         let config = match disk_bytes(&config.store.data_dir) {
             Ok(bytes) => config.on_disk_of(bytes),
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
@@ -156,15 +166,25 @@ impl Broker {
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
         let door = LineDoor::new(node.store().clone(), limits, clock.clone());
-        let serving = tokio::spawn(line::serve(listener, door, connections_max, clock));
+        let serving =
+            tokio::spawn(line::serve(listener, acceptor, door, connections_max, clock.clone()));
         events.info(
             "start",
             format!(
                 "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {folder}"
             ),
         );
+        opening.invite(&page, clock.wall_ms() / 1000);
         let returning = AbortOnDropHandle::new(tokio::spawn(memory::return_unused()));
-        Ok(Self { node, events, stopping, serving, admin, peers, _returning: returning })
+        Ok(Self {
+            node,
+            events,
+            stopping,
+            serving,
+            admin,
+            peers,
+            _background: [keeping, returning],
+        })
     }
 
     /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
@@ -183,6 +203,21 @@ impl Broker {
         }
         events.info("stop", "the broker has stopped, and all data is on disk");
     }
+}
+
+/// Returns the real disk with the given clock, network and gate.
+fn environment(
+    clock: SharedClock,
+    transport: Arc<dyn PeerTransport>,
+    gate: Arc<Gate>,
+) -> Environment {
+    let open_log = Arc::new({
+        let clock = clock.clone();
+        move |dir: &Path, options: LogOptions| {
+            Log::open(RealDisk::shared(), dir, options, clock.clone())
+        }
+    });
+    Environment { disk: RealDisk::shared(), open_log, clock, transport, gate }
 }
 
 async fn end(whom: &str, mut task: JoinHandle<io::Result<()>>) {
@@ -268,26 +303,6 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
-}
-
-/// Returns a warning in two cases: other machines can connect although there is no login, or the broker advertises a
-/// non-local address although it listens only on loopback. `all` holds the listening addresses, with the one for
-/// clients first.
-fn reach(all: &[Option<SocketAddr>], advertised: Option<&str>) -> Option<String> {
-    let all = all.iter().flatten();
-    let open = all.clone().filter(|address| !is_loopback(address.ip()));
-    let open: Vec<_> = open.map(SocketAddr::to_string).collect();
-    if !open.is_empty() {
-        return Some(format!(
-            "there is no login yet: every machine that can connect to {} can read and change everything; allow connections only from machines that you trust",
-            open.join(" or ")
-        ));
-    }
-    let (client, advertised) = (all.clone().next()?, advertised.filter(|host| !is_local(host))?);
-    Some(format!(
-        "clients are told to connect to {advertised}, but only this machine can connect to {client}: to let others in, add --listen 0.0.0.0:{}",
-        client.port()
-    ))
 }
 
 fn bound(listener: &TcpListener) -> SocketAddr {

@@ -1,6 +1,8 @@
 //! The broker's settings, both as the user typed them and in validated form. Validation reports all mistakes
 //! at once.
 
+mod security;
+
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,6 +14,9 @@ use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
 use clap::{Args, ValueEnum};
+
+pub(crate) use security::host_of;
+pub use security::{SecurityArgs, TlsMode};
 
 /// The maximum number of partitions. Each costs a writer thread and a Raft group.
 const PARTITIONS_MAX: u32 = 256;
@@ -59,8 +64,8 @@ pub struct BrokerArgs {
           hide_default_value = true, value_name = "DIR")]
     pub data_dir: PathBuf,
 
-    /// Where clients connect (line protocol); port 0 lets the system choose one. There is no login yet:
-    /// 0.0.0.0:7000 opens it to every machine that can reach this one
+    /// Where clients connect (line protocol); port 0 lets the system choose one. With 0.0.0.0:7000, other
+    /// machines can connect, and all clients need a key or a login
     #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "ADDR")]
     pub listen: String,
 
@@ -145,6 +150,10 @@ pub struct BrokerArgs {
     /// Seconds without progress after which a client that does not read is disconnected
     #[arg(long, env = "AKLIGHT_SLOW_CLIENT_SECONDS", default_value_t = 30, value_name = "SECONDS")]
     pub slow_client_seconds: u64,
+
+    /// The secret, logins and TLS.
+    #[command(flatten)]
+    pub security: SecurityArgs,
 }
 
 /// The checked settings of a broker.
@@ -166,6 +175,8 @@ pub struct BrokerConfig {
     pub advertise: Option<String>,
     /// The limits for clients.
     pub limits: Limits,
+    /// The secret, logins and TLS.
+    pub security: SecurityArgs,
 }
 
 /// How closed segments are stored. Compressed segments can be read with either setting.
@@ -181,10 +192,17 @@ pub enum Compression {
 /// The settings of HTTP.
 #[derive(Debug, Clone, Default)]
 pub struct HttpConfig {
-    /// Additional host names under which this broker accepts HTTP requests (`--http-hosts`).
+    /// Additional host names under which this broker accepts HTTP requests: `--http-hosts`, and the host of
+    /// `--public-url`.
     pub hosts: Vec<String>,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNames,
+    /// The address of the web page as people type it (`--public-url`).
+    pub public_url: Option<String>,
+    /// Whether the broker runs with `--insecure`.
+    pub is_insecure: bool,
+    /// Whether plain text is refused (`--tls required`).
+    pub requires_tls: bool,
 }
 
 /// The limits for clients.
@@ -209,7 +227,7 @@ impl BrokerArgs {
     /// # Errors
     /// When there are mistakes. The error lists all of them, each with what to write instead.
     pub fn resolve(&self) -> Result<BrokerConfig, ConfigErrors> {
-        let mut wrong = Vec::new();
+        let mut wrong = self.security.mistakes();
         let mut check = |holds: bool, text: &str| {
             if !holds {
                 wrong.push(text.to_owned());
@@ -308,7 +326,14 @@ impl BrokerArgs {
             store,
             listen,
             listen_http,
-            http: HttpConfig { hosts: self.hosts(), metric_names: self.metric_names },
+            http: HttpConfig {
+                hosts: self.hosts(),
+                metric_names: self.metric_names,
+                public_url: self.security.public_url.clone(),
+                is_insecure: self.security.insecure,
+                requires_tls: self.security.tls == TlsMode::Required,
+            },
+            security: self.security.clone(),
             listen_peer: None,
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
@@ -346,7 +371,8 @@ impl BrokerConfig {
 impl BrokerArgs {
     fn hosts(&self) -> Vec<String> {
         let names = self.http_hosts.iter().flat_map(|names| names.split(','));
-        names.map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+        let names = names.map(str::trim).filter(|name| !name.is_empty());
+        names.chain(self.security.public_host()).map(str::to_owned).collect()
     }
 }
 
@@ -387,12 +413,8 @@ fn out_of_reach(listen_peer: SocketAddr, peers: &[Peer]) -> Option<String> {
 
 /// Returns whether `host:port` or `host` is `localhost` or a loopback address.
 pub(crate) fn is_local(place: &str) -> bool {
-    let host = match place.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => place,
-    };
-    let address = host.trim_matches(['[', ']']).parse();
-    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(is_loopback)
+    let host = host_of(place);
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }
 
 /// Returns whether only this machine can connect to the address. Unlike the standard library's `is_loopback`, this also
@@ -563,6 +585,21 @@ mod tests {
         assert_eq!(on_disk(&[], 458), (28, 29, Some(458)));
         assert_eq!(on_disk(&["--segment-bytes", "2097152"], 458), (2, 3, Some(458)));
         assert_eq!(on_disk(&["--retention-bytes", "0"], 8), (1, 2, None));
+    }
+
+    #[test]
+    fn settings_of_security_that_contradict_each_other_are_mistakes() {
+        for (flags, said) in [
+            (&["--closed", "--insecure"][..], "contradict"),
+            (&["--tls-cert", "cert.pem"], "give both"),
+            (&["--public-url", "mon.example.com"], "--public-url must"),
+            (&["--public-url", "https://mon.example.com/#"], "--public-url must"),
+        ] {
+            let error = resolve(flags).expect_err(said).to_string();
+            assert!(error.contains(said), "{error}");
+        }
+        let config = resolve(&["--public-url", "https://mon.example.com:8443/"]).expect("resolves");
+        assert_eq!(config.http.hosts, ["mon.example.com"]);
     }
 
     #[test]

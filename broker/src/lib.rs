@@ -4,6 +4,8 @@
 //! doors/line   the line protocol over TCP    ┐
 //! doors/http   HTTP and the web page         ├─▶ store
 //! doors/peer   gRPC between brokers          ┘
+//! tls          encrypts all three
+//! opening      decides whether clients must log in
 //! broker       starts and stops everything, in order
 //! ```
 
@@ -11,8 +13,11 @@ mod broker;
 pub mod config;
 pub mod doors;
 mod memory;
+mod opening;
 pub mod places;
 mod runtime;
+pub mod tls;
 
 pub use broker::{Broker, StartError, run};
 pub use config::{BrokerArgs, BrokerConfig};
+pub use opening::OpeningError;

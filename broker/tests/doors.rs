@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::{Gate, GateConfig};
 use aklight_broker::config::{HttpConfig, MetricNames};
 use aklight_broker::doors::http::{self, HttpDoor};
 use aklight_broker::doors::peer::{self, PeerDoor};
@@ -19,12 +20,14 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test]
 async fn http_is_served_over_a_pipe_until_the_broker_stops() {
     let (clock, stopping) = (SystemClock::shared(), CancellationToken::new());
-    let config = HttpConfig { hosts: Vec::new(), metric_names: MetricNames::Cadvisor };
+    let config = HttpConfig { metric_names: MetricNames::Cadvisor, ..HttpConfig::default() };
     let telemetry = Telemetry::new(clock.clone());
-    let door = HttpDoor::new(Arc::default(), telemetry, config, clock, stopping.clone());
+    let gate = Gate::new(GateConfig::OPEN, clock.clone());
+    let door = HttpDoor::new(Arc::default(), telemetry, config, clock, stopping.clone(), gate);
     let (mut client, server) = duplex(4096);
     let (reading, writing) = split(server);
-    let served = tokio::spawn(http::converse(reading, writing, door, Arc::new(Place::alone())));
+    let served =
+        tokio::spawn(http::converse(reading, writing, door, Arc::new(Place::alone()), false));
     client.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("sent");
     let mut status = [0; 12];
     client.read_exact(&mut status).await.expect("an answer");

@@ -195,13 +195,7 @@ fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
 }
 
 #[test]
-fn a_broker_that_others_can_reach_says_so() {
-    let (_folder, broker) = started_with(&["--listen", "0.0.0.0:0"]);
-    let events = get(broker.http, "/debug/events").1;
-    assert!(events.contains("there is no login yet"), "{events}");
-    let (_folder, broker) = started_with(&[]);
-    let events = get(broker.http, "/debug/events").1;
-    assert!(!events.contains("there is no login yet"), "{events}");
+fn a_broker_that_advertises_what_nobody_can_reach_says_so() {
     let (_folder, broker) = started_with(&["--advertise", "mon.example.com"]);
     let events = get(broker.http, "/debug/events").1;
     assert!(events.contains("add --listen 0.0.0.0:"), "{events}");

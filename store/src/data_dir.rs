@@ -3,6 +3,7 @@
 //! ```text
 //! data/lock               locked while a broker runs here, because two brokers would damage each other's logs
 //! data/broker.json        which broker of which cluster this folder belongs to
+//! data/cluster.secret     the cluster's secret, unless it is kept elsewhere
 //! data/metadata.log/      the metadata's log
 //! data/partition_0.log/   the log of partition 0, and so on
 //! ```
@@ -15,6 +16,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aklight_auth::SECRET_FILE;
 use aklight_common::{BrokerId, PartitionId};
 use aklight_log::Disk;
 use aklight_log::disk::DiskLock;
@@ -31,8 +33,18 @@ pub const IDENTITY: &str = "broker.json";
 /// expected, because the file system creates it if the data folder is the root of a separate disk.
 #[must_use]
 pub fn is_ours(name: &str) -> bool {
-    let begins = [IDENTITY, "metadata.log", "partition_"].iter().any(|own| name.starts_with(own));
+    let begins = [IDENTITY, SECRET_FILE, "metadata.log", "partition_"]
+        .iter()
+        .any(|own| name.starts_with(own));
     begins || matches!(name, "lock" | "lost+found")
+}
+
+/// Returns whether the folder belongs to a broker that shares its cluster with others. A folder that cannot be read
+/// does not.
+#[must_use]
+pub fn has_others(disk: &dyn Disk, dir: &Path) -> bool {
+    let bytes = read(disk, &dir.join(IDENTITY)).unwrap_or_default();
+    serde_json::from_slice::<Identity>(&bytes).is_ok_and(|identity| !identity.others.is_empty())
 }
 
 /// Why a folder cannot be used as a broker's data folder.

@@ -207,9 +207,11 @@ fn move_all(
         fs::create_dir_all(&aside)?;
         let is_broker = folder != Path::new(OFFSETS);
         // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it
-        // belongs to the file system.
+        // belongs to the file system. The secret stays, because no backup holds it.
         let is_replaced = |name: &str| {
-            !is_broker || data_dir::is_ours(name) && !matches!(name, "lock" | "lost+found")
+            !is_broker
+                || data_dir::is_ours(name)
+                    && !matches!(name, "lock" | "lost+found" | aklight_auth::SECRET_FILE)
         };
         for name in names(&here)?.into_iter().filter(|name| is_replaced(name)) {
             go(here.join(&name), aside.join(&name))?;

@@ -46,7 +46,7 @@ pub const CONNECTIONS_MAX: usize = REQUESTS_MAX + STREAMS_MAX;
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
 /// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
 /// its client reads nothing for this long.
-const CONNECTION_MAX: Duration = Duration::from_secs(60);
+pub(super) const CONNECTION_MAX: Duration = Duration::from_secs(60);
 
 /// Each kind of request has a limit on how many may run at once. A request over the limit waits this long for its turn,
 /// and is then refused.

@@ -18,6 +18,7 @@ mod health;
 mod limited;
 mod metrics;
 mod page;
+mod plain;
 mod problem;
 
 use std::io;
@@ -25,7 +26,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aklight_auth::{Attempt, Credential};
+use aklight_auth::{Attempt, Credential, Gate};
 use aklight_common::clock::SharedClock;
 use aklight_store::{Access, Store, Telemetry};
 use axum::Router;
@@ -47,6 +48,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
 use crate::places::{Place, Places};
+use crate::tls::Acceptor;
 use guard::Guard;
 use limited::{Lease, LimitedConnection};
 use problem::Problem;
@@ -99,6 +101,8 @@ const DESCRIPTION: &str = include_str!("openapi.json");
 #[derive(Clone)]
 pub struct HttpDoor {
     router: Router,
+    /// The routes for plain text, if the broker requires TLS.
+    plain: Option<Router>,
     stopping: CancellationToken,
 }
 
@@ -111,7 +115,9 @@ impl HttpDoor {
         config: HttpConfig,
         clock: SharedClock,
         stopping: CancellationToken,
+        gate: Arc<Gate>,
     ) -> Self {
+        let plain = config.requires_tls.then(|| plain::routes(health::routes(store.clone()), gate));
         let guard = Guard { started: store.clone(), hosts: config.hosts };
         let few = |max| {
             let places = Places::new(max, Duration::ZERO, clock.clone());
@@ -130,20 +136,33 @@ impl HttpDoor {
             .merge(page::routes())
             .route("/openapi.json", get(description));
         // `with_state` prepares the routes once, so that this is not done for each request.
-        Self { router: router.with_state(()), stopping }
+        Self { router: router.with_state(()), plain, stopping }
     }
 }
 
 /// Accepts and serves connections until the broker shuts down.
-pub async fn serve(mut listener: TcpListener, door: HttpDoor, clock: SharedClock) {
+pub async fn serve(
+    mut listener: TcpListener,
+    acceptor: Acceptor,
+    door: HttpDoor,
+    clock: SharedClock,
+) {
     let places = Places::new(limited::REQUESTS_MAX, Duration::ZERO, clock);
     let connections = TaskTracker::new();
     while let Some((socket, place)) =
         door.stopping.run_until_cancelled(limited::accept(&mut listener, &places)).await
     {
-        let ((reading, writing), door) = (socket.into_split(), door.clone());
+        let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
-            if let Err(error) = converse(reading, writing, door, Arc::new(place)).await {
+            let served = async {
+                let accepted = acceptor
+                    .accept(socket, &place, &door.stopping, limited::CONNECTION_MAX)
+                    .await?;
+                let is_tls = accepted.is_tls();
+                let (reading, writing) = accepted.split();
+                converse(reading, writing, door, Arc::new(place), is_tls).await
+            };
+            if let Err(error) = served.await {
                 tracing::debug!(%error, "an HTTP connection broke");
             }
         });
@@ -162,9 +181,11 @@ pub async fn converse(
     writing: impl AsyncWrite + Unpin,
     door: HttpDoor,
     place: Arc<Place>,
+    is_tls: bool,
 ) -> io::Result<()> {
+    let router = door.plain.filter(|_| !is_tls).unwrap_or(door.router);
     let socket = LimitedConnection::new(tokio::io::join(reading, writing), place);
-    let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(door.router));
+    let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(lease.clone()));
         routes.call(request)

@@ -14,12 +14,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::Caller;
+use aklight_auth::{Caller, Denial};
 use aklight_common::clock::SharedClock;
 use aklight_common::wire::{ErrorCode, Reply, WireError};
 use aklight_store::Fault;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -32,6 +32,7 @@ use super::intake::{Intake, Reading, WORK_MAX};
 use super::login;
 use super::outbox::{Outbox, Writing};
 use crate::places::{Noting, Place, Places};
+use crate::tls::{Accepted, Acceptor};
 
 /// How long the broker keeps reading a client's input after the broker has ended the connection. If the socket were
 /// closed at once with unread input, the kernel could discard the last reply.
@@ -81,6 +82,7 @@ pub async fn turn_away(listener: Arc<TcpListener>) -> Infallible {
 /// Accepts clients until the broker shuts down, then waits until their replies are written.
 pub async fn serve(
     listener: Arc<TcpListener>,
+    acceptor: Acceptor,
     door: Arc<LineDoor>,
     connections_max: usize,
     clock: SharedClock,
@@ -116,10 +118,10 @@ pub async fn serve(
             }
             continue;
         };
-        let door = door.clone();
+        let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
             door.store.stats().connections.inc();
-            if let Err(error) = converse_on(socket, door.clone(), place).await {
+            if let Err(error) = converse_on(socket, &acceptor, door.clone(), place).await {
                 note_end(&door, peer, &error);
             }
             door.store.stats().connections.dec();
@@ -132,15 +134,43 @@ pub async fn serve(
     }
 }
 
-async fn converse_on(socket: TcpStream, door: Arc<LineDoor>, place: Place) -> io::Result<()> {
+async fn converse_on(
+    socket: TcpStream,
+    acceptor: &Acceptor,
+    door: Arc<LineDoor>,
+    place: Place,
+) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
-    let (reading, writing) = socket.into_split();
+    let (gate, stopping) = (door.store.gate(), door.store.stopping());
+    let silence_max = if gate.is_open() { Duration::MAX } else { login::LOGIN_WAIT };
+    let (reading, writing, place) = match acceptor
+        .accept(socket, &place, stopping, silence_max)
+        .await?
+    {
+        Accepted::Plain(socket) if acceptor.is_required() => {
+            let text = "this broker accepts only TLS (--tls required): give the program --ca";
+            gate.refuse(place.from(), "connect in plain text", &Denial::Forbidden(text.to_owned()));
+            let refused = say_and_close(socket, ErrorCode::Unauthorized.with(text))?;
+            return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(()));
+        }
+        // The halves of a plain socket are not boxed twice, because every read and write passes through them.
+        Accepted::Plain(socket) => noting(socket.into_split(), place),
+        encrypted @ Accepted::Tls(_) => noting(encrypted.split(), place),
+    };
+    converse(reading, writing, door, place).await
+}
+
+/// Makes both halves of a connection record the client's activity in its place.
+fn noting<R, W>((reading, writing): (R, W), place: Place) -> (Reading, Writing, Arc<Place>)
+where
+    R: AsyncRead + Send + Sync + Unpin + 'static,
+    W: AsyncWrite + Send + Sync + Unpin + 'static,
+{
     let place = Arc::new(place);
     let reading = Box::new(Noting { under: reading, place: place.clone() });
-    let writing = Box::new(Noting { under: writing, place: place.clone() });
-    converse(reading, writing, door, place).await
+    (reading, Box::new(Noting { under: writing, place: place.clone() }), place)
 }
 
 /// Serves one client over any bidirectional byte stream. Returns when either side ends the connection, or

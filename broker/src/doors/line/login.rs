@@ -24,7 +24,7 @@ const BYTES_MAX: usize = 4096;
 const OTHER_LINES_MAX: usize = 3;
 
 /// How long a client may take to log in. A person needs some time to paste a key.
-const LOGIN_WAIT: Duration = Duration::from_secs(30);
+pub(super) const LOGIN_WAIT: Duration = Duration::from_secs(30);
 
 /// A client that has logged in.
 pub(super) struct Admitted {

@@ -22,6 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::links::{Link, Links};
 use super::wire::{self, check_length};
+use crate::tls::PeerTls;
 
 /// Carries messages over gRPC. Its futures must be polled within a tokio runtime.
 #[derive(Default)]
@@ -30,10 +31,16 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport without any connections.
+    /// Creates a transport without any connections, which uses plain text.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates a transport without any connections, which uses TLS if the broker has a secret.
+    #[must_use]
+    pub fn with(tls: Option<PeerTls>) -> Self {
+        Self { links: Arc::new(Links::with(tls)) }
     }
 }
 

@@ -26,6 +26,7 @@ use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use hyper::body::{Body, Frame};
 use hyper::{Request, Response};
 use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -33,6 +34,7 @@ use tonic::body::Body as Outgoing;
 use tonic::codegen::Service;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_EVERY, SILENCE_MAX, STREAM_WINDOW};
+use crate::tls::{DialError, PeerTls, Proven};
 
 /// The time limit for each of two steps: resolving a host name, and connecting to one of its addresses. A longer limit
 /// is not useful. If the first packet of a connection is lost, the kernel retransmits it only after a second, and by
@@ -54,9 +56,9 @@ pub(super) struct Connection {
 impl Connection {
     /// Starts to connect. The attempt continues even if all callers have stopped waiting. Otherwise, callers
     /// with short timeouts could never connect to a host whose name resolves slowly.
-    pub(super) fn new(address: &str) -> Self {
+    pub(super) fn new(address: &str, tls: Option<PeerTls>) -> Self {
         let broken = CancellationToken::new();
-        let connecting = tokio::spawn(connect(address.to_owned(), broken.clone()));
+        let connecting = tokio::spawn(connect(address.to_owned(), tls, broken.clone()));
         let made = async move { connecting.await.map_err(io::Error::other)?.map_err(Arc::new) };
         Self { made: made.boxed().shared(), broken }
     }
@@ -72,9 +74,13 @@ impl Connection {
     }
 }
 
-async fn connect(address: String, broken: CancellationToken) -> io::Result<SendRequest<Bytes>> {
+async fn connect(
+    address: String,
+    tls: Option<PeerTls>,
+    broken: CancellationToken,
+) -> io::Result<SendRequest<Bytes>> {
     let breaks = broken.drop_guard();
-    let socket = dial(&address).await?;
+    let Proven { stream: socket, withdrawn } = open(&address, tls).await?;
     let mut builder = h2::client::Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
@@ -90,12 +96,32 @@ async fn connect(address: String, broken: CancellationToken) -> io::Result<SendR
             ended = connection => if let Err(error) = ended {
                 tracing::debug!(address, %error, "a connection to another broker broke");
             },
+            () = withdrawn.cancelled() => {}
             () = silence(pings) => {
                 tracing::debug!(address, "a connection to another broker fell silent");
             }
         }
     });
     Ok(sender)
+}
+
+/// A socket, with or without TLS.
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// Connects to another broker, with TLS if this broker has a secret.
+async fn open(address: &str, tls: Option<PeerTls>) -> io::Result<Proven<Box<dyn Socket>>> {
+    if let Some(tls) = tls {
+        match tls.dial(dial(address).await?).await {
+            Ok(Proven { stream, withdrawn }) => {
+                return Ok(Proven { stream: Box::new(stream), withdrawn });
+            }
+            Err(DialError::NoTls) if tls.allows_plain() => {}
+            Err(error) => return Err(io::Error::other(error)),
+        }
+    }
+    Ok(Proven { stream: Box::new(dial(address).await?), withdrawn: CancellationToken::new() })
 }
 
 /// Connects to one of the addresses of a name.
@@ -252,7 +278,7 @@ mod tests {
     #[tokio::test]
     async fn all_who_wait_for_a_connection_are_told_the_same() {
         let address = aklight_common::ports::reserve(0).expect("a port").to_string();
-        let connection = Connection::new(&address);
+        let connection = Connection::new(&address, None);
         let (one, two) = tokio::join!(connection.made.clone(), connection.made.clone());
         let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));
         assert!(Arc::ptr_eq(&one, &two));
@@ -263,7 +289,7 @@ mod tests {
     #[tokio::test]
     async fn connecting_goes_on_when_nobody_waits() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let connection = Connection::new(&listener.local_addr().expect("bound").to_string());
+        let connection = Connection::new(&listener.local_addr().expect("bound").to_string(), None);
         assert!(connection.made.clone().now_or_never().is_none());
         let forever = Duration::from_secs(30);
         let (mut other_end, _) = listener.accept().await.expect("connected");
@@ -279,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_does_not_exist_is_told() {
-        let error = Connection::new("nobody.invalid:1").made.await.expect_err("an error");
+        let error = Connection::new("nobody.invalid:1", None).made.await.expect_err("an error");
         assert!(!error.to_string().is_empty());
     }
 }

@@ -21,6 +21,7 @@ use tonic::codegen::http::Uri;
 use super::WIRE_BYTES_MAX;
 use super::connection::{Caller, Connection};
 use super::wire::peer_client::PeerClient;
+use crate::tls::PeerTls;
 
 /// The maximum number of connections (links) at once. This is enough for sixteen brokers with four classes
 /// of messages each. At this limit, a new connection replaces the least recently used one, such as a
@@ -44,6 +45,7 @@ pub(super) struct Link {
 #[derive(Default)]
 pub(super) struct Links {
     open: Mutex<Open>,
+    tls: Option<PeerTls>,
 }
 
 #[derive(Default)]
@@ -60,6 +62,10 @@ struct Used {
 }
 
 impl Links {
+    pub(super) fn with(tls: Option<PeerTls>) -> Self {
+        Self { open: Mutex::default(), tls }
+    }
+
     /// Returns the connection to this address for this class of messages. If no connection works, creates
     /// a new one, which starts to connect.
     pub(super) fn get(&self, address: &str, lane: Lane) -> Result<Arc<Link>, PeerError> {
@@ -73,7 +79,7 @@ impl Links {
             used.last = now;
             return Ok(used.link.clone());
         }
-        let link = Arc::new(Link::new(address, lane)?);
+        let link = Arc::new(Link::new(address, lane, self.tls.clone())?);
         open.links.insert(key, Used { link: link.clone(), last: now });
         if open.links.len() > LINKS_MAX {
             let oldest = open.links.iter().min_by_key(|(_, used)| used.last);
@@ -102,11 +108,11 @@ impl Links {
 }
 
 impl Link {
-    fn new(address: &str, lane: Lane) -> Result<Self, PeerError> {
+    fn new(address: &str, lane: Lane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
         let origin: Uri = format!("http://{address}").parse().map_err(|error| {
             PeerError::Unreachable(format!("{address:?} is not of the form host:port: {error}"))
         })?;
-        let connection = Arc::new(Connection::new(address));
+        let connection = Arc::new(Connection::new(address, tls));
         let client = PeerClient::with_origin(Caller::new(connection.clone()), origin)
             .max_decoding_message_size(WIRE_BYTES_MAX);
         let (address, timeouts) = (address.to_owned(), AtomicU32::new(0));

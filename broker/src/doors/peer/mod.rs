@@ -22,7 +22,10 @@
 //! share `CONNECTION_WINDOW`. When so many streams have stopped that they fill it, the other streams of the lane stop
 //! too.
 //!
-//! There is no TLS, and no check of who may connect. Brokers trust the network that they share.
+//! # Who may connect
+//!
+//! Brokers that have a secret use mutual TLS (`crate::tls`), and a connection gets here only after its handshake.
+//! Brokers without a secret trust everybody who can connect.
 
 mod client;
 mod connection;

@@ -12,6 +12,9 @@
 //! connection that does not speak HTTP/2 is closed too. When there are too many connections, a new one replaces a
 //! connection that has not sent a valid message yet. If all have sent one, the new connection replaces the connection
 //! that has been quiet for longest. Untrusted clients therefore cannot lock brokers out.
+//!
+//! With a secret, a new connection first waits in a lobby, which has its own limit. It counts as a connection of a
+//! broker only after its TLS handshake. So a stranger can never replace the connection of a broker.
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,10 +47,18 @@ use super::{
     CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_EVERY, SILENCE_MAX, STREAM_WINDOW, WIRE_BYTES_MAX,
 };
 use crate::places::{Noting, Place, Places};
+use crate::tls::{Accepted, PeerTls, Proven};
 
 /// The maximum number of connections at once. Each other broker opens several connections, one for each class of
 /// messages (such as heartbeats or snapshots). Its old connections may still be closing while it connects again.
 const CONNECTIONS_MAX: usize = 128;
+
+/// The maximum number of connections that have not finished their TLS handshake.
+const LOBBY_MAX: usize = 128;
+
+/// How long a connection may stay in a full lobby. A handshake between two continents needs less. Before that, a
+/// connection is replaced only if its address has more than its share of the lobby.
+const LOBBY_TIME: Duration = Duration::from_millis(500);
 
 /// The maximum number of messages and streams in progress on one connection. The sender holds back any others. This
 /// allows for one stream for each partition, and for the requests of many connected clients.
@@ -80,21 +91,24 @@ impl PeerDoor {
     }
 }
 
-/// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds.
+/// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds. Without
+/// `tls`, everybody who connects counts as a broker.
 ///
 /// # Errors
 /// When the listener fails, so that no broker could connect any more.
 pub async fn serve(
     listener: TcpListener,
+    tls: Option<PeerTls>,
     handler: Arc<dyn PeerHandler>,
     clock: SharedClock,
     stopping: CancellationToken,
 ) -> io::Result<()> {
-    serve_with(listener, handler, clock, stopping, FIRST_MESSAGE_MAX).await
+    serve_with(listener, tls, handler, clock, stopping, FIRST_MESSAGE_MAX).await
 }
 
 pub(super) async fn serve_with(
     listener: TcpListener,
+    tls: Option<PeerTls>,
     handler: Arc<dyn PeerHandler>,
     clock: SharedClock,
     stopping: CancellationToken,
@@ -104,6 +118,7 @@ pub(super) async fn serve_with(
     // because cancelling the caller's token would stop the whole broker.
     let stopping = stopping.child_token();
     let door = PeerDoor { first_message_max, ..PeerDoor::new(handler, stopping.clone()) };
+    let lobby = Places::new(LOBBY_MAX, LOBBY_TIME, clock.clone());
     let places = Places::new(CONNECTIONS_MAX, Duration::ZERO, clock);
     let connections = TaskTracker::new();
     let cut = CancellationToken::new();
@@ -112,19 +127,20 @@ pub(super) async fn serve_with(
     let accepting = async {
         loop {
             let Some((socket, from)) = accept(&listener).await? else { continue };
-            let place = Arc::new(places.wait(from.ip()).await);
+            // The loop never waits for a place in the lobby, because a broker may be next in the queue.
+            let place = if tls.is_some() {
+                lobby.take(from.ip())
+            } else {
+                Some(places.wait(from.ip()).await)
+            };
+            let Some(place) = place else { continue };
             // `serve(false)` allows this connection to be closed to make room for a new one. The other broker then
             // reconnects when it has something to send.
             place.serve(false);
-            let door = door.clone();
-            let cut = cut.clone();
+            let (tls, places, door, cut) = (tls.clone(), places.clone(), door.clone(), cut.clone());
             connections.spawn(async move {
-                let ended = tokio::select! {
-                    ended = converse_on(socket, door, place.clone()) => ended,
-                    () = place.lost().cancelled() => Err(io::Error::other("another connection has its place")),
-                    () = cut.cancelled() => return,
-                };
-                if let Err(error) = ended {
+                let served = cut.run_until_cancelled(admit(socket, place, tls, places, door));
+                if let Some(Err(error)) = served.await {
                     tracing::debug!(%error, "a connection of another broker broke");
                 }
             });
@@ -154,10 +170,39 @@ async fn accept(listener: &TcpListener) -> io::Result<Option<(TcpStream, SocketA
     }
 }
 
-async fn converse_on(mut socket: TcpStream, door: PeerDoor, place: Arc<Place>) -> io::Result<()> {
+/// Performs the handshake if there is a secret, and then serves the connection. With a secret, `place` is in the lobby.
+async fn admit(
+    socket: TcpStream,
+    place: Place,
+    tls: Option<PeerTls>,
+    places: Arc<Places>,
+    door: PeerDoor,
+) -> io::Result<()> {
     prepare(&socket)?;
-    let (reading, writing) = socket.split();
-    converse(reading, writing, door, place).await
+    let Some(tls) = tls else {
+        let plain = Proven { stream: Accepted::Plain(socket), withdrawn: CancellationToken::new() };
+        return converse_on(plain, door, place).await;
+    };
+    let from = socket.peer_addr()?.ip();
+    let admitting = async { Some((tls.accept(socket, from).await?, places.wait(from).await)) };
+    let admitted = tokio::select! {
+        admitted = Box::pin(admitting) => admitted,
+        () = place.lost().cancelled() => None,
+        () = door.stopping.cancelled() => None,
+    };
+    drop(place);
+    let Some((proven, place)) = admitted else { return Ok(()) };
+    place.serve(false);
+    converse_on(proven, door, place).await
+}
+
+async fn converse_on(proven: Proven<Accepted>, door: PeerDoor, place: Place) -> io::Result<()> {
+    let ((reading, writing), place) = (proven.stream.split(), Arc::new(place));
+    tokio::select! {
+        ended = Box::pin(converse(reading, writing, door, place.clone())) => ended,
+        () = place.lost().cancelled() => Err(io::Error::other("another connection has its place")),
+        () = proven.withdrawn.cancelled() => Err(io::Error::other("a secret was removed")),
+    }
 }
 
 /// Serves another broker over a reader and a writer, until either side ends the connection.

@@ -122,7 +122,8 @@ impl Broker {
         let (handler, stopping) = (Arc::new(Handler::default()), CancellationToken::new());
         let address = listener.local_addr().expect("bound");
         let door = Arc::new(Door(handler.clone()));
-        let serving = tokio::spawn(serve(listener, door, SystemClock::shared(), stopping.clone()));
+        let serving =
+            tokio::spawn(serve(listener, None, door, SystemClock::shared(), stopping.clone()));
         Self { handler, address, stopping, serving }
     }
 
@@ -489,7 +490,7 @@ async fn strangers_who_say_nothing_do_not_keep_brokers_out() {
     let address = listener.local_addr().expect("bound");
     let door = Arc::new(Door(Arc::default()));
     let stopping = CancellationToken::new();
-    tokio::spawn(serve_with(listener, door, SystemClock::shared(), stopping, FOR_EVER));
+    tokio::spawn(serve_with(listener, None, door, SystemClock::shared(), stopping, FOR_EVER));
     let peer = Peer { id: BrokerId(1), address: address.to_string() };
     let transport = GrpcTransport::new();
     assert!(ask(&transport, &peer, say("first")).await.is_ok());
@@ -521,6 +522,7 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
     let patience = Duration::from_millis(300);
     tokio::spawn(serve_with(
         listener,
+        None,
         door,
         SystemClock::shared(),
         CancellationToken::new(),
@@ -584,9 +586,10 @@ async fn a_listener_that_breaks_is_told() {
     SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("shut");
     let stopping = CancellationToken::new();
     let door = Arc::new(Door(Arc::default()));
-    let served = timeout(FOR_EVER, serve(listener, door, SystemClock::shared(), stopping.clone()))
-        .await
-        .expect("told");
+    let served =
+        timeout(FOR_EVER, serve(listener, None, door, SystemClock::shared(), stopping.clone()))
+            .await
+            .expect("told");
     assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
     assert!(!stopping.is_cancelled(), "the broker itself is not stopped");
 }

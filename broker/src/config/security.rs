@@ -1,0 +1,98 @@
+//! The settings that decide who may connect to a broker, and how: the secret, logins and TLS.
+//!
+//! This module only checks the settings against each other. What they mean for a start depends on the files that
+//! exist, and is decided in `crate::opening`.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+
+use aklight_auth::LOGINS_A_MINUTE;
+use clap::{Args, ValueEnum};
+
+/// Whether clients must use TLS.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum TlsMode {
+    /// Clients may use TLS or plain text, on the same port
+    #[default]
+    Optional,
+    /// Plain text is refused, except for /livez and /readyz
+    Required,
+}
+
+/// The settings of the secret, of logins and of TLS.
+#[derive(Debug, Clone, Args)]
+pub struct SecurityArgs {
+    /// The file with the cluster's secret, the same on all brokers. A broker that runs alone creates it when it needs
+    /// it [default: cluster.secret in --data-dir]
+    #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
+    pub cluster_secret_file: Option<PathBuf>,
+
+    /// Ask for a key or a login although only this machine can connect: for machines that several people share
+    #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
+    pub closed: bool,
+
+    /// Ask for no key and no login although other machines can connect: all of them can read and change everything
+    #[arg(long, env = "AKLIGHT_INSECURE", default_value_t = false)]
+    pub insecure: bool,
+
+    /// Whether clients must use TLS
+    #[arg(long, env = "AKLIGHT_TLS", value_enum, default_value_t, value_name = "MODE")]
+    pub tls: TlsMode,
+
+    /// Your own certificate for clients, followed by its chain (PEM); read again when it changes [default: a
+    /// certificate of the cluster's own authority]
+    #[arg(long, env = "AKLIGHT_TLS_CERT", value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+
+    /// The private key of --tls-cert (PEM)
+    #[arg(long, env = "AKLIGHT_TLS_KEY", value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+
+    /// The address of the web page as people type it, for login links [default: the host of --advertise and the port of
+    /// --listen-http]
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
+    pub public_url: Option<String>,
+
+    /// How often a name may be tried with a password in a minute; an address may try three times as often
+    #[arg(long, env = "AKLIGHT_MAX_LOGINS", default_value_t = LOGINS_A_MINUTE, value_name = "N")]
+    pub max_logins: NonZeroU32,
+}
+
+impl SecurityArgs {
+    /// Returns the mistakes in these settings.
+    pub(super) fn mistakes(&self) -> Vec<String> {
+        let checks = [
+            (
+                !(self.closed && self.insecure),
+                "--closed and --insecure contradict each other: remove one of them",
+            ),
+            (
+                self.tls_cert.is_some() == self.tls_key.is_some(),
+                "--tls-cert and --tls-key belong together: give both or neither",
+            ),
+            (
+                self.public_url.is_none() || self.public_host().is_some(),
+                "--public-url must be http:// or https:// and a host, as in https://mon.example.com:7070",
+            ),
+        ];
+        checks.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text.to_owned()).collect()
+    }
+
+    /// Returns the host of `--public-url`, or `None` if there is no valid one.
+    pub(super) fn public_host(&self) -> Option<&str> {
+        let url = self.public_url.as_deref()?;
+        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
+        let is_plain = rest.chars().all(|c| c.is_ascii_graphic() && !"#?@".contains(c));
+        let host = host_of(rest.split('/').next()?);
+        (is_plain && !host.is_empty()).then_some(host)
+    }
+}
+
+/// Returns the host of `host` or `host:port`, without the brackets of an IPv6 address.
+pub(crate) fn host_of(place: &str) -> &str {
+    let host = match place.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => place,
+    };
+    host.trim_matches(['[', ']'])
+}

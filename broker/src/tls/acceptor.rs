@@ -1,0 +1,179 @@
+//! Tells TLS from plain text on one port, and performs the handshake.
+//!
+//! A TLS connection begins with the byte 22, with which no command of the line protocol and no request of HTTP begins.
+//! The byte is only peeked at, so a door gets a plain connection as the bare socket.
+//!
+//! A handshake runs in the task of its connection, never in the loop that accepts. It is limited in time and in bytes,
+//! and it ends when the connection loses its place to another one.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ServerConfig;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Join, Take};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use super::configs::SharedConfigs;
+use crate::places::Place;
+
+/// The first byte of a TLS connection: the content type "handshake" (RFC 8446, section 5.1).
+const HANDSHAKE: u8 = 22;
+
+/// A TLS record with the fatal alert "handshake failure" (RFC 8446, section 6), for a broker without a certificate.
+const HANDSHAKE_FAILURE: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
+
+/// The maximum number of bytes that a client may send in a handshake. A browser sends about 2 KiB, or twice as much if
+/// it has to repeat its greeting.
+const HANDSHAKE_BYTES_MAX: u64 = 8 << 10;
+
+/// How long a handshake may take. It needs two round trips, so this allows for several lost packets.
+pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+
+/// How long the input of a refused client is read. Closing a socket with unread input could discard the refusal.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// A connection whose handshake is complete.
+type Encrypted = TlsStream<Join<Take<OwnedReadHalf>, OwnedWriteHalf>>;
+
+/// A connection that a door can serve.
+pub enum Accepted {
+    /// The client speaks plain text.
+    Plain(TcpStream),
+    /// The client speaks TLS.
+    Tls(Box<Encrypted>),
+}
+
+impl Accepted {
+    /// Whether the client speaks TLS.
+    #[must_use]
+    pub const fn is_tls(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+
+    /// Returns a reader and a writer. The writer must be flushed.
+    #[must_use]
+    pub fn split(
+        self,
+    ) -> (Box<dyn AsyncRead + Send + Sync + Unpin>, Box<dyn AsyncWrite + Send + Sync + Unpin>) {
+        match self {
+            Self::Plain(socket) => {
+                let (reading, writing) = socket.into_split();
+                (Box::new(reading), Box::new(writing))
+            }
+            Self::Tls(stream) => {
+                let (reading, writing) = tokio::io::split(stream);
+                (Box::new(reading), Box::new(writing))
+            }
+        }
+    }
+}
+
+/// Accepts TLS and plain text on the ports for clients.
+#[derive(Clone)]
+pub struct Acceptor {
+    configs: SharedConfigs,
+    is_required: bool,
+}
+
+impl Acceptor {
+    pub(super) const fn new(configs: SharedConfigs, is_required: bool) -> Self {
+        Self { configs, is_required }
+    }
+
+    /// Whether plain text must be refused. The door does that, because it can say why in its own protocol.
+    #[must_use]
+    pub const fn is_required(&self) -> bool {
+        self.is_required
+    }
+
+    /// Waits for the first byte, and performs the handshake if the client asks for one. If the connection loses its
+    /// place or the broker stops before the first byte, the connection counts as plain, so that the door can say why
+    /// it ends.
+    ///
+    /// # Errors
+    /// When the client sends nothing within `silence_max`, or the handshake fails. The connection is then closed.
+    pub async fn accept(
+        &self,
+        socket: TcpStream,
+        place: &Place,
+        stopping: &CancellationToken,
+        silence_max: Duration,
+    ) -> io::Result<Accepted> {
+        place.serve(false);
+        let is_tls = tokio::select! {
+            is_tls = timeout(silence_max, begins_with_tls(&socket)) => is_tls.map_err(io::Error::other)??,
+            () = place.lost().cancelled() => false,
+            () = stopping.cancelled() => false,
+        };
+        if !is_tls {
+            return Ok(Accepted::Plain(socket));
+        }
+        let config = self.configs.read().clients.clone();
+        let encrypted = async {
+            let Some(config) = config else {
+                refuse(socket, &HANDSHAKE_FAILURE).await;
+                return Err(io::Error::other("the client wants TLS, but there is no certificate"));
+            };
+            handshake(socket, config).await
+        };
+        // The state of a handshake is large. In a box, it does not enlarge the task of every plain connection.
+        tokio::select! {
+            encrypted = Box::pin(encrypted) => encrypted,
+            () = place.lost().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+            () = stopping.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
+    }
+}
+
+/// Waits for the first byte of a connection, and leaves it unread.
+pub(super) async fn begins_with_tls(socket: &TcpStream) -> io::Result<bool> {
+    let mut first = [0];
+    socket.peek(&mut first).await?;
+    Ok(first == [HANDSHAKE])
+}
+
+/// Performs the server's side of a handshake.
+pub(super) async fn handshake(
+    socket: TcpStream,
+    config: Arc<ServerConfig>,
+) -> io::Result<Accepted> {
+    socket.set_nodelay(true)?;
+    let (reading, writing) = socket.into_split();
+    let limited = tokio::io::join(reading.take(HANDSHAKE_BYTES_MAX), writing);
+    let accepting = TlsAcceptor::from(config).accept(limited).into_fallible();
+    match timeout(HANDSHAKE_MAX, accepting).await.map_err(io::Error::other)? {
+        Ok(mut stream) => {
+            stream.get_mut().0.reader_mut().set_limit(u64::MAX);
+            Ok(Accepted::Tls(Box::new(stream)))
+        }
+        Err((error, limited)) => {
+            // rustls has sent an alert that says why.
+            let (reading, writing) = limited.into_inner();
+            drop(writing);
+            linger(reading.into_inner()).await;
+            Err(error)
+        }
+    }
+}
+
+/// Sends a short answer and closes the connection. Errors are ignored, because a client that has left needs no answer.
+pub(super) async fn refuse(socket: TcpStream, answer: &[u8]) {
+    let (reading, mut writing) = socket.into_split();
+    // The answer fits into the empty buffer of a new socket, so this does not wait.
+    let _ = writing.write_all(answer).await;
+    drop(writing);
+    linger(reading).await;
+}
+
+/// Discards a little more input, until the client has closed its side.
+async fn linger(reading: OwnedReadHalf) {
+    let (mut rest, mut buffer) = (reading.take(HANDSHAKE_BYTES_MAX), [0; 512]);
+    let discard = async { while rest.read(&mut buffer).await.is_ok_and(|read| read > 0) {} };
+    let _ = timeout(LINGER, discard).await;
+}

@@ -1,0 +1,125 @@
+//! Turns certificates into the settings of rustls: one for clients, and two for other brokers.
+//!
+//! No session is resumed. A resumed session would skip the check of the certificate, whose secret may have been
+//! removed in the meantime.
+//!
+//! Brokers check each other's certificates at a fixed time. A broker whose clock is wrong by years therefore stays in
+//! its cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_auth::Secrets;
+use aklight_common::tls::BROKER_NAME;
+use parking_lot::RwLock;
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::UnixTime;
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
+};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::time_provider::TimeProvider;
+use rustls::version::TLS13;
+use rustls::{ClientConfig, Error, ServerConfig};
+use tokio_util::sync::CancellationToken;
+
+/// The settings for new connections. The keeper replaces them.
+pub(super) type SharedConfigs = Arc<RwLock<Configs>>;
+
+/// The settings of all ports.
+#[derive(Default)]
+pub(super) struct Configs {
+    /// `None` if the broker has no certificate.
+    pub(super) clients: Option<Arc<ServerConfig>>,
+    /// `None` if the broker has no secret.
+    pub(super) peers: Option<PeerConfigs>,
+}
+
+/// The settings for connections between brokers.
+#[derive(Clone)]
+pub(super) struct PeerConfigs {
+    pub(super) server: Arc<ServerConfig>,
+    pub(super) client: Arc<ClientConfig>,
+    /// Cancelled when a secret that these settings accept is removed.
+    pub(super) withdrawn: CancellationToken,
+}
+
+impl Configs {
+    /// Issues a certificate under `secrets`, and creates the settings. `own` is the certificate of `--tls-cert`.
+    pub(super) fn new(
+        secrets: Option<&Secrets>,
+        own: Option<Arc<CertifiedKey>>,
+        hosts: &[String],
+        now: u64,
+        withdrawn: CancellationToken,
+    ) -> Result<Self, Error> {
+        let provider = Arc::new(default_provider());
+        let (mut of_cluster, mut peers) = (None, None);
+        if let Some(secrets) = secrets {
+            let issued = secrets.issue(hosts, now);
+            let key = CertifiedKey::from_der(vec![issued.certificate], issued.key, &provider)?;
+            let key = of_cluster.insert(Arc::new(key));
+            peers = Some(PeerConfigs::new(secrets, key.clone(), &provider, withdrawn)?);
+        }
+        let clients = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(Choice { of_cluster, own }));
+        Ok(Self { clients: Some(without_resumption(clients)), peers })
+    }
+}
+
+impl PeerConfigs {
+    fn new(
+        secrets: &Secrets,
+        key: Arc<CertifiedKey>,
+        provider: &Arc<CryptoProvider>,
+        withdrawn: CancellationToken,
+    ) -> Result<Self, Error> {
+        let (roots, key) = (Arc::new(secrets.authorities()), Arc::new(SingleCertAndKey::from(key)));
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
+        let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedTime))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(key.clone());
+        let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTime))
+            .with_protocol_versions(&[&TLS13])?
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(key);
+        client.resumption = Resumption::disabled();
+        Ok(Self { server: without_resumption(server), client: Arc::new(client), withdrawn })
+    }
+}
+
+fn without_resumption(mut config: ServerConfig) -> Arc<ServerConfig> {
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+/// Chooses the certificate for a client. A client that asks for [`BROKER_NAME`] trusts the cluster's authority.
+#[derive(Debug)]
+struct Choice {
+    of_cluster: Option<Arc<CertifiedKey>>,
+    own: Option<Arc<CertifiedKey>>,
+}
+
+impl ResolvesServerCert for Choice {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let own = self.own.as_ref().filter(|_| hello.server_name() != Some(BROKER_NAME));
+        own.or(self.of_cluster.as_ref()).cloned()
+    }
+}
+
+/// A time at which every certificate of a cluster is valid: a day after the beginning of its validity.
+#[derive(Debug)]
+struct FixedTime;
+
+impl TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(24 * 3600)))
+    }
+}

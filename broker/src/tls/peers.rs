@@ -1,0 +1,156 @@
+//! Mutual TLS 1.3 between brokers. Each side proves with its certificate that it knows a secret of the cluster.
+//!
+//! Nothing that a stranger sends is parsed, apart from the handshake. A stranger is recorded in the audit log.
+//!
+//! When a secret is removed from the file, all connections between brokers are closed. Those brokers that have a
+//! remaining secret connect again at once.
+//!
+//! A broker with `--insecure` and a secret also accepts plain text, and uses it for a broker that does not speak TLS.
+//! So a cluster gets its secret without an outage: all brokers are first restarted in turn with `--insecure` and the
+//! secret, and then without `--insecure`.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use aklight_auth::{Denial, Gate};
+use aklight_common::tls::BROKER_NAME;
+use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, Error};
+use tokio::io::AsyncBufReadExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use super::acceptor::{Accepted, HANDSHAKE_MAX, begins_with_tls, handshake, refuse};
+use super::configs::{PeerConfigs, SharedConfigs};
+
+/// What a broker that sends plain text is told. It appears in that broker's errors, also in older releases.
+const NO_PLAIN: &str =
+    "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
+
+/// A connection to another broker.
+pub(crate) struct Proven<S> {
+    pub(crate) stream: S,
+    /// Cancelled when the connection must be closed, because a secret was removed.
+    pub(crate) withdrawn: CancellationToken,
+}
+
+/// Why a handshake with another broker failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DialError {
+    #[error(
+        "the other broker has no secret, or closed the connection: give all brokers the same --cluster-secret-file"
+    )]
+    NoTls,
+    #[error("the other broker has another secret: give all brokers the same --cluster-secret-file")]
+    OtherSecret,
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+/// Makes and accepts the connections of a broker that has a secret.
+#[derive(Clone)]
+pub struct PeerTls {
+    configs: SharedConfigs,
+    gate: Arc<Gate>,
+    allows_plain: bool,
+}
+
+impl PeerTls {
+    pub(super) const fn new(configs: SharedConfigs, gate: Arc<Gate>, allows_plain: bool) -> Self {
+        Self { configs, gate, allows_plain }
+    }
+
+    /// Whether plain text may be used with a broker that does not speak TLS.
+    pub(crate) const fn allows_plain(&self) -> bool {
+        self.allows_plain
+    }
+
+    fn configs(&self) -> PeerConfigs {
+        self.configs.read().peers.clone().expect("only a broker with a secret has a `PeerTls`")
+    }
+
+    /// Admits another broker. Returns `None` for a stranger, whose connection is then closed.
+    pub(crate) async fn accept(&self, socket: TcpStream, from: IpAddr) -> Option<Proven<Accepted>> {
+        let is_tls = timeout(HANDSHAKE_MAX, begins_with_tls(&socket)).await.ok()?.ok()?;
+        let PeerConfigs { server, withdrawn, .. } = self.configs();
+        if !is_tls && self.allows_plain {
+            return Some(Proven { stream: Accepted::Plain(socket), withdrawn });
+        }
+        if !is_tls {
+            // A connection without a single byte is a check of the port, not an attempt to get in.
+            if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
+                self.record(from, "it sent plain text, but brokers must use the cluster's secret");
+                refuse(socket, &go_away()).await;
+            }
+            return None;
+        }
+        let accepted = handshake(socket, server).await.inspect_err(|error| {
+            let why = match cause(error) {
+                Some(Error::NoCertificatesPresented) => "it has no certificate",
+                Some(cause) if is_other_secret(cause) => "it has another secret",
+                _ => "its TLS handshake failed",
+            };
+            self.record(from, why);
+        });
+        Some(Proven { stream: accepted.ok()?, withdrawn })
+    }
+
+    /// Records a stranger in the audit log.
+    fn record(&self, from: IpAddr, why: &str) {
+        self.gate.refuse(from, "connect as a broker", &Denial::Unauthorized(why.to_owned()));
+    }
+
+    /// Performs the handshake with another broker.
+    pub(crate) async fn dial(
+        &self,
+        socket: TcpStream,
+    ) -> Result<Proven<TlsStream<TcpStream>>, DialError> {
+        let PeerConfigs { client, withdrawn, .. } = self.configs();
+        let name = ServerName::try_from(BROKER_NAME).expect("the constant is a host name");
+        let connecting = async {
+            let mut stream = TlsConnector::from(client).connect(name, socket).await?;
+            // In TLS 1.3, the server checks the client's certificate after the client has finished. The server's first
+            // bytes are therefore either its refusal, or the settings of HTTP/2, which are left unread.
+            stream.fill_buf().await?;
+            Ok(stream)
+        };
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer to the TLS handshake");
+        match timeout(HANDSHAKE_MAX, connecting).await.map_err(late).flatten() {
+            Ok(stream) => Ok(Proven { stream, withdrawn }),
+            Err(error) => Err(match (cause(&error), error.kind()) {
+                (Some(cause), _) if is_other_secret(cause) => DialError::OtherSecret,
+                (Some(Error::InvalidMessage(_)), _)
+                | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
+                    DialError::NoTls
+                }
+                _ => DialError::Io(error),
+            }),
+        }
+    }
+}
+
+fn cause(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Returns whether one of the two sides does not know the authority of the other side's certificate.
+const fn is_other_secret(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::InvalidCertificate(_) | Error::AlertReceived(AlertDescription::UnknownCA)
+    )
+}
+
+/// Returns two frames of HTTP/2: empty settings, and a GOAWAY with the code INADEQUATE_SECURITY and a text (RFC 9113,
+/// sections 6.5 and 6.8).
+fn go_away() -> Vec<u8> {
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const LAST_STREAM_AND_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 12];
+    const LENGTH: usize = LAST_STREAM_AND_CODE.len() + NO_PLAIN.len();
+    const GO_AWAY: [u8; 9] = [0, (LENGTH >> 8) as u8, LENGTH as u8, 7, 0, 0, 0, 0, 0];
+    [&SETTINGS[..], &GO_AWAY, &LAST_STREAM_AND_CODE, NO_PLAIN.as_bytes()].concat()
+}
