@@ -33,7 +33,10 @@ const ROLES: [(&str, &[&str]); 4] = [
         "producer",
         &["write metrics/#", "write info/#", "write events/#", "write rollup/#", "producer *"],
     ),
-    ("consumer", &["read #", "write alerts/#", "write consumers/#", "consumer *"]),
+    (
+        "consumer",
+        &["read #", "write alerts/#", "write consumers/#", "write deliveries/#", "consumer *"],
+    ),
 ];
 
 /// A kind of right over topics.

@@ -24,6 +24,10 @@ pub fn command(args: &[String], on_our_death: Signal) -> Command {
         .args(args)
         // The settings file of the parent does not apply to the child.
         .env_remove("AKLIGHT_CONFIG")
+        // The user's login is for other brokers than those that the parent starts.
+        .env_remove("AKLIGHT_KEY")
+        .env_remove("AKLIGHT_KEY_FILE")
+        .env_remove("AKLIGHT_CA")
         .stdin(Stdio::null())
         .process_group(0);
     let before_exec = move || {

@@ -9,6 +9,8 @@ use aklight_common::client::{Client, ClientConfig, parse_brokers};
 use anyhow::Context;
 use clap::Args;
 
+use crate::login::CommandLoginArgs;
+
 /// The default address of the first broker on a machine.
 const BROKER: &str = "127.0.0.1:7000";
 
@@ -16,13 +18,16 @@ const BROKER: &str = "127.0.0.1:7000";
 /// the brokers was killed.
 const HTTP: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
 
-/// The flag that names the brokers, for every command that connects to them.
+/// The flags that name the brokers and the login, for every command that connects to them.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerListArgs {
     /// The brokers to try: host:port, separated by commas
     #[arg(long, env = "AKLIGHT_BROKERS", default_value = BROKER,
           value_name = "HOST:PORT,…", value_parser = brokers)]
     brokers: Brokers,
+    /// The key and the certificate authorities.
+    #[command(flatten)]
+    pub login: CommandLoginArgs,
 }
 
 /// A list of broker addresses whose format has been checked.
@@ -34,14 +39,14 @@ fn brokers(list: &str) -> Result<Brokers, String> {
 }
 
 impl BrokerListArgs {
-    /// Returns the configuration of a client. The client's name is unique among all running commands.
-    pub fn config(&self) -> ClientConfig {
-        ClientConfig::new(self.brokers.0.clone(), &format!("cli-{}", process::id()))
+    /// Returns the configuration of a client.
+    pub async fn config(&self) -> anyhow::Result<ClientConfig> {
+        config(self.lines(), &self.login).await
     }
 
     /// Returns the configuration for commands that show records with their headers.
-    pub fn config_with_headers(&self) -> ClientConfig {
-        ClientConfig { shows_headers: true, ..self.config() }
+    pub async fn config_with_headers(&self) -> anyhow::Result<ClientConfig> {
+        Ok(ClientConfig { shows_headers: true, ..self.config().await? })
     }
 
     /// Returns the addresses at which the brokers serve clients.
@@ -59,8 +64,15 @@ impl BrokerListArgs {
 
     /// Connects to the first broker that answers.
     pub async fn connect(&self) -> anyhow::Result<Client> {
-        Ok(Client::connect(self.config()).await?)
+        Ok(Client::connect(self.config().await?).await?)
     }
+}
+
+/// Returns the configuration of a client. The client's id is unique among all running commands. It begins with the id of
+/// the key, so that it needs no right.
+pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
+    let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
+    Ok(ClientConfig { login: login.at(brokers).await?, prefixes_id: true, ..config })
 }
 
 /// Returns the default HTTP address of a broker. `address` is the broker's address for clients.

@@ -80,7 +80,7 @@ async fn print_span(args: &FetchArgs, from: From) -> anyhow::Result<ExitCode> {
             )?),
             (_, end) => end.and_then(|end| end.after(0)),
         };
-    let client = Client::connect(args.brokers.config_with_headers()).await?;
+    let client = Client::connect(args.brokers.config_with_headers().await?).await?;
     let mut stored = Stored::open(client, &args.pattern, from, &[]).await?;
     let mut output = Output::new(&args.output);
     let mut records = 0_u64;
@@ -106,7 +106,7 @@ fn fetch_once(args: &FetchArgs) -> anyhow::Result<ExitCode> {
         wait_ms: u64::try_from(args.wait.as_millis()).unwrap_or(FETCH_WAIT_MS_MAX),
     };
     let fetched = block_on(async {
-        let mut client = Client::connect(args.brokers.config_with_headers()).await?;
+        let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
         let fetched = client.fetch(&request).await?;
         client.quit().await?;
         Ok(fetched)

@@ -1,19 +1,28 @@
-//! Sends the requests of subcommands to brokers over HTTP: queries (GET), and orders that change something (POST).
+//! Sends the requests of subcommands to brokers over HTTP: queries (GET), and orders that change something.
 //!
 //! Several addresses may be given, one for each broker. A query is sent to one broker after another
 //! until one answers. An order must not be carried out twice, so the next broker is tried only if the
 //! connection to the previous broker could not be opened. If a broker refuses a request, the broker's
 //! message is shown.
+//!
+//! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. This module resolves the
+//! broker's name itself, so that the address which was checked is the one that gets the key.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::parse_brokers;
+use aklight_common::client::{ClientError, LoginError, parse_brokers};
 use anyhow::{Context, bail};
 use clap::Args;
-use reqwest::{Client, Response, StatusCode};
+use reqwest::header::HOST;
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde_json::Value;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
 use crate::connect::BrokerListArgs;
+use crate::login::CommandLoginArgs;
 
 /// How long opening a connection may take. The limit is short, because a healthy broker in the same network accepts a
 /// connection at once. If one broker does not, the next one can be tried.
@@ -22,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a query may take. A healthy broker answers at once.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout of a POST request, such as one that removes a broker. It is longer than the broker's own
+/// The timeout of an order, such as one that removes a broker. It is longer than the broker's own
 /// timeout for the work, so it expires only if the broker is paused or disconnected.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,20 +58,20 @@ fn addresses(list: &str) -> Result<Addresses, String> {
 
 /// An HTTP client for a list of brokers. It first tries the broker that answered most recently.
 pub struct Http {
-    client: Client,
+    login: CommandLoginArgs,
     addresses: Vec<String>,
 }
 
 impl HttpArgs {
     /// Returns a client for requests that any of the brokers can answer.
     pub fn any(&self) -> anyhow::Result<Http> {
-        Http::new(self.addresses())
+        Ok(Http { login: self.brokers.login.clone(), addresses: self.addresses() })
     }
 
     /// Returns a client that asks only the first broker of the list. It is for requests whose answer
     /// describes one particular broker.
     pub fn first(&self) -> anyhow::Result<Http> {
-        Http::new(self.addresses().into_iter().take(1).collect())
+        Ok(Http { addresses: self.addresses().into_iter().take(1).collect(), ..self.any()? })
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -70,72 +79,154 @@ impl HttpArgs {
     }
 }
 
-impl Http {
-    fn new(addresses: Vec<String>) -> anyhow::Result<Self> {
-        // Brokers are asked directly, even if the environment names a proxy.
-        let client = Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).build()?;
-        Ok(Self { client, addresses })
-    }
+/// The reason why a request has no successful answer from one broker.
+enum Failure {
+    /// The request was not sent. Holds the reason.
+    Unsent(String),
+    /// The request may have arrived, but no answer came. Holds the reason.
+    Unanswered(String),
+    /// The login failed, or the broker refused the request.
+    Refused(anyhow::Error),
+}
 
+impl Failure {
+    fn login(address: &str, error: LoginError) -> Self {
+        Self::Refused(ClientError::Login { broker: address.to_owned(), error }.into())
+    }
+}
+
+impl Http {
     /// Sends a query and returns the answer.
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {
         let mut trouble = Vec::new();
         let mut refusal = None;
         for n in 0..self.addresses.len() {
             let url = format!("http://{}{path}", self.addresses[n]);
-            match self.client.get(&url).timeout(QUESTION_TIMEOUT).send().await {
-                Ok(response) if response.status().is_success() => {
-                    let answer = response.json().await;
+            match self.send(&self.addresses[n], Method::GET, path, None).await {
+                Ok(response) => {
                     // Moves the broker that answered to the front of the list, so that the next query does not wait for
                     // a silent broker again.
                     self.addresses[..=n].rotate_right(1);
-                    return answer.with_context(|| {
-                        format!("{url} does not answer in JSON: is this the HTTP port of a broker?")
-                    });
+                    return json(&url, response).await;
                 }
-                Ok(response) => refusal = refusal.or(Some(refused(&url, response).await)),
-                Err(error) => trouble.push(format!("{url} ({})", reason(&error))),
+                Err(Failure::Refused(error)) => refusal = refusal.or(Some(error)),
+                Err(Failure::Unsent(why) | Failure::Unanswered(why)) => {
+                    trouble.push(format!("{url} ({why})"));
+                }
             }
         }
         Err(refusal.unwrap_or_else(|| nobody(&trouble)))
     }
 
-    /// Sends a POST request with the body `order`. Returns the broker's description of what was done.
-    pub async fn post(&self, path: &str, order: &Value) -> anyhow::Result<String> {
+    /// Sends a request that changes something, and returns the answer.
+    pub async fn order(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> anyhow::Result<Value> {
         let mut trouble = Vec::new();
         for address in &self.addresses {
             let url = format!("http://{address}{path}");
-            match self.client.post(&url).timeout(ORDER_TIMEOUT).json(order).send().await {
-                Ok(response) if response.status().is_success() => {
-                    return done(&url, response).await;
-                }
-                Ok(response) => return Err(refused(&url, response).await),
-                Err(error) if error.is_connect() => {
-                    trouble.push(format!("{url} ({})", reason(&error)));
-                }
-                Err(error) => bail!(
-                    "{url} got the request and did not answer ({}): `aklight cluster status` \
-                     shows whether it was done",
-                    reason(&error)
+            match self.send(address, method.clone(), path, body).await {
+                Ok(response) => return json(&url, response).await,
+                Err(Failure::Refused(error)) => return Err(error),
+                Err(Failure::Unsent(why)) => trouble.push(format!("{url} ({why})")),
+                Err(Failure::Unanswered(why)) => bail!(
+                    "{url} got the request and did not answer ({why}): check whether it was done, \
+                     for example with `aklight cluster status`"
                 ),
             }
         }
         Err(nobody(&trouble))
     }
-}
 
-async fn done(url: &str, response: Response) -> anyhow::Result<String> {
-    let answer: Value = response.json().await.unwrap_or_default();
-    match answer.get("done").and_then(Value::as_str) {
-        Some(text) => Ok(text.to_owned()),
-        None => bail!("{url} does not report what it did: is this the HTTP port of a broker?"),
+    /// Sends a POST request with the body `order`. Returns the broker's description of what was done.
+    pub async fn post(&self, path: &str, order: &Value) -> anyhow::Result<String> {
+        let answer = self.order(Method::POST, path, Some(order)).await?;
+        answer["done"].as_str().map(str::to_owned).with_context(|| {
+            format!("{path} does not report what it did: is this the HTTP port of a broker?")
+        })
+    }
+
+    /// Sends a request to one broker.
+    async fn send(
+        &self,
+        address: &str,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response, Failure> {
+        let patience = if method == Method::GET { QUESTION_TIMEOUT } else { ORDER_TIMEOUT };
+        let mut request = self.request(address, method, path).await?.timeout(patience);
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        match request.send().await {
+            Ok(response) if response.status().is_success() => Ok(response),
+            Ok(response) => Err(refused(address, path, response).await),
+            Err(error) if error.is_connect() => Err(match LoginError::of_handshake(&error) {
+                Some(error) => Failure::login(address, error),
+                None => Failure::Unsent(reason(&error)),
+            }),
+            Err(error) => Err(Failure::Unanswered(reason(&error))),
+        }
+    }
+
+    /// Returns a request with the key and the TLS settings for one broker.
+    async fn request(
+        &self,
+        address: &str,
+        method: Method,
+        path: &str,
+    ) -> Result<RequestBuilder, Failure> {
+        let login = self.login.at(&[address.to_owned()]).await.map_err(Failure::Refused)?;
+        let credentials = login.read().map_err(|error| Failure::login(address, error))?;
+        let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
+            Ok(peers) => peers.map_err(|error| Failure::Unsent(plain(&error)))?.collect(),
+            Err(_) => return Err(Failure::Unsent("its name was not resolved in time".to_owned())),
+        };
+        let mut key = None;
+        for peer in &peers {
+            key = credentials.key_for(peer.ip()).map_err(|error| Failure::login(address, error))?;
+        }
+        // Brokers are asked directly, even if the environment names a proxy.
+        let client = Client::builder().no_proxy().redirect(Policy::none());
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        let (scheme, host, client) = match credentials.trust() {
+            Some(trust) => {
+                let tls = Arc::unwrap_or_clone(trust.config());
+                ("https", trust.host_of(address), client.tls_backend_preconfigured(tls))
+            }
+            // The empty list keeps the client from reading the system's certificates, which it would not use.
+            None => ("http", host, client.tls_certs_only([])),
+        };
+        let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
+        let client = client.map_err(|error| Failure::Refused(error.into()))?;
+        // The URL has the name in the certificate. `Host` has the name that the user gave, which links must contain.
+        let request =
+            client.request(method, format!("{scheme}://{host}:{port}{path}")).header(HOST, address);
+        Ok(match key {
+            Some(key) => request.bearer_auth(key),
+            None => request,
+        })
     }
 }
 
-async fn refused(url: &str, response: Response) -> anyhow::Error {
-    let status = response.status();
+async fn json(url: &str, response: Response) -> anyhow::Result<Value> {
+    response.json().await.with_context(|| {
+        format!("{url} does not answer in JSON: is this the HTTP port of a broker?")
+    })
+}
+
+async fn refused(address: &str, path: &str, response: Response) -> Failure {
+    let (status, url) =
+        (response.status(), format!("{}://{address}{path}", response.url().scheme()));
     let answer: Value = response.json().await.unwrap_or_default();
-    match (answer.get("error").and_then(Value::as_str), status) {
+    Failure::Refused(match (answer.get("error").and_then(Value::as_str), status) {
+        (Some(text), StatusCode::UNAUTHORIZED) => {
+            return Failure::login(address, LoginError(format!("the broker answers: {text}")));
+        }
         (Some(text), _) => anyhow::anyhow!("{url} refuses: {text}"),
         (None, StatusCode::NOT_FOUND) => {
             anyhow::anyhow!("{url} is not known there: is this the HTTP port of a broker?")
@@ -143,7 +234,7 @@ async fn refused(url: &str, response: Response) -> anyhow::Error {
         (None, status) => {
             anyhow::anyhow!("{url} answers {status}: is this the HTTP port of a broker?")
         }
-    }
+    })
 }
 
 fn nobody(trouble: &[String]) -> anyhow::Error {
@@ -162,6 +253,11 @@ fn reason(error: &reqwest::Error) -> String {
     while let Some(deeper) = cause.source() {
         cause = deeper;
     }
-    let text = cause.to_string();
+    plain(cause)
+}
+
+/// Returns the text of an error in lower case, without the suffix `(os error N)`.
+fn plain(error: &dyn std::error::Error) -> String {
+    let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }

@@ -20,6 +20,7 @@ mod fetch;
 mod forget;
 mod generate;
 mod http;
+mod login;
 mod output;
 mod produce;
 mod rules;
@@ -141,6 +142,9 @@ fn main() -> ExitCode {
         Some(OutputError::Closed) => ExitCode::from(EXIT_DONE),
         _ => {
             anstream::eprintln!("aklight: {error:#}");
+            if login::has_failed(&error) {
+                anstream::eprintln!("{}", login::ADVICE);
+            }
             ExitCode::from(EXIT_FAILED)
         }
     })

@@ -70,7 +70,7 @@ pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
 async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
     // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
     // would keep trying to connect instead of reporting the error.
-    let config = args.brokers.config_with_headers();
+    let config = args.brokers.config_with_headers().await?;
     let client = Client::connect(config.clone()).await?;
     let mut output = Output::new(&args.output);
     let patterns = vec![args.pattern.clone()];

@@ -167,6 +167,7 @@ fn files_are_opened_in_few_rooms() {
             door("common/src/atomic_file.rs", "writes small files completely or not at all"),
             door("auth/src/secret.rs", "the file of the cluster's secret"),
             door("broker/src/tls/keeper.rs", "the files of the user's certificate"),
+            door("common/src/client/login.rs", "the files of a client's key and certificates"),
             door("common/src/private.rs", "makes files unreadable for other users"),
             door("common/src/settings.rs", "the file of settings, read once at the start"),
             door("producer/src/readings/", "the readings of /proc and cgroups are files"),

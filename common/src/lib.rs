@@ -7,6 +7,7 @@
 //! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
 
 pub mod atomic_file;
+#[cfg(feature = "client")]
 pub mod client;
 pub mod clock;
 pub mod ids;

@@ -282,6 +282,13 @@ pub fn state_dir() -> PathBuf {
     state.unwrap_or_else(env::temp_dir).join("aklight")
 }
 
+/// Returns the folder that an environment variable names, if it is set. It is for a command that looks for the files of
+/// another command.
+#[must_use]
+pub fn folder_in(variable: &str) -> Option<PathBuf> {
+    env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
 /// Returns the known name that is most similar to a mistyped one.
 ///
 /// The names may differ in at most a third of the letters, but two differences are always allowed.

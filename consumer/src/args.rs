@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_common::Pattern;
+use aklight_common::client::LoginArgs;
 use aklight_common::settings::state_dir;
 
 use crate::notify::ChannelArgs;
@@ -65,6 +66,9 @@ pub struct ConsumerArgs {
     /// Print every sample, not only alerts
     #[arg(long, env = "AKLIGHT_SAMPLES", value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue)]
     pub samples: bool,
+    /// The key and the certificate authorities.
+    #[command(flatten)]
+    pub login: LoginArgs,
     /// The channels for messages.
     #[command(flatten)]
     pub channels: ChannelArgs,

@@ -26,11 +26,14 @@
 //!
 //! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
 //! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
+//!
+//! The producer id of the turns begins with the id of the consumer's key. So consumers with the same id must use the same
+//! key. With different keys, two of them may both be active until the next renewal.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::{Client, ClientConfig, ClientError, FetchRequest, Producer};
+use aklight_common::client::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Producer};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
 use aklight_common::wire::WireError;
@@ -145,7 +148,11 @@ impl Lease {
         // Lease records are sent under a producer id that holds only the beginning (`head`) of the consumer's id. A
         // hash of the whole id is added, so that two consumers whose ids begin alike get different producer ids.
         let hash = crc32c::crc32c(consumer.as_bytes());
-        let config = ClientConfig { id: format!("{head}.turns.{hash:08x}"), ..config.clone() };
+        let config = ClientConfig {
+            id: format!("{head}.turns.{hash:08x}"),
+            prefixes_id: true,
+            ..config.clone()
+        };
         let pattern = Pattern::new(&topic)?;
         let instance = instance.to_owned();
         Ok(Self {
@@ -335,13 +342,15 @@ pub enum Turns {
 pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: oneshot::Receiver<()>) {
     let mut others = 0;
     let mut failing = false;
+    // The last failed login that was logged, and the number of failed logins in a row.
+    let (mut denied, mut denials) = (None, 0_u32);
     loop {
         let step = tokio::select! {
             step = lease.step() => step,
             _ = &mut stop => break,
         };
         if step.is_ok() {
-            failing = false;
+            (failing, denied, denials) = (false, None, 0);
         }
         let wait = match step {
             Ok(Step::Ours { after_another }) => {
@@ -353,6 +362,14 @@ pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: onesh
             Ok(Step::Others) => {
                 turns.send_replace(Turns::Others);
                 LOOK_EVERY
+            }
+            Err(LeaseError::Client(ClientError::Login { broker, error })) => {
+                if denied.as_ref() != Some(&error) {
+                    warn!("waiting for this consumer's turn: {broker}: {error}; trying again");
+                    denied = Some(error);
+                }
+                denials = denials.saturating_add(1);
+                LOOK_EVERY.max(Backoff::default().ceiling(denials))
             }
             Err(error) => {
                 // The error is logged once, because the check is repeated every second and the reason seldom changes.

@@ -112,7 +112,9 @@ impl Setup {
         let (announcements, queue) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let (announced_in, announced) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let first = memory.announcements.front().map_or(memory.next_sequence, |a| a.sequence);
-        let producer = ClientConfig { id: memory.producer.clone(), ..config.clone() };
+        // The role `consumer` has no right to producer ids, so this id begins with the id of the key.
+        let producer =
+            ClientConfig { id: memory.producer.clone(), prefixes_id: true, ..config.clone() };
         tokio::spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
@@ -289,6 +291,8 @@ impl Shell {
             SubscriptionEvent::Refused(error) if is_final(&error) => {
                 bail!("the broker refused: {error}")
             }
+            // The subscription logs these refusals once, and tries again.
+            SubscriptionEvent::Refused(error) if error.code.is_denial() => {}
             SubscriptionEvent::Refused(error) => warn!(%error, "the broker refused"),
         }
         Ok(())
@@ -464,11 +468,5 @@ async fn next(
 
 /// Whether an error is permanent, so that retrying is useless.
 fn is_final(error: &WireError) -> bool {
-    matches!(
-        error.code,
-        ErrorCode::Unauthorized
-            | ErrorCode::Forbidden
-            | ErrorCode::BadPattern
-            | ErrorCode::BadCommand
-    )
+    matches!(error.code, ErrorCode::BadPattern | ErrorCode::BadCommand)
 }

@@ -47,7 +47,8 @@ impl Setup {
             .map_err(|wrong| wrong.into_iter().for_each(&mut note));
         match (brokers, rules, carriers) {
             (Ok(brokers), Ok(rules), Ok(carriers)) if mistakes.is_empty() => {
-                let config = ClientConfig::new(brokers, &args.id);
+                let login = args.login.login();
+                let config = ClientConfig { login, ..ClientConfig::new(brokers, &args.id) };
                 Ok(Self { args, config, rules, carriers, patience, clock })
             }
             _ => Err(anyhow!(mistakes.join("\n"))),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use aklight_common::client::{BrokersError, parse_brokers};
+use aklight_common::client::{BrokersError, Login, LoginArgs, parse_brokers};
 use aklight_common::settings::state_dir;
 use aklight_common::wire::command::check_client_id;
 use anyhow::Context;
@@ -89,6 +89,10 @@ pub struct ProducerArgs {
     /// there, its disks are measured, too
     #[arg(long, env = "AKLIGHT_HOST_ROOT", value_name = "DIR", default_value = "/")]
     pub host_root: PathBuf,
+
+    /// The key and the certificate authorities.
+    #[command(flatten)]
+    pub login: LoginArgs,
 }
 
 /// Whether to watch containers.
@@ -133,6 +137,8 @@ fn interval(text: &str) -> Result<Duration, String> {
 pub struct Settings {
     /// The brokers, each `host:port`.
     pub brokers: Vec<String>,
+    /// The key and the certificate authorities.
+    pub login: Login,
     /// The producer's name.
     pub id: String,
     /// Microseconds between measurements.
@@ -176,7 +182,8 @@ impl ProducerArgs {
             output: self.container_output,
         });
         let spool_bytes = self.spool_bytes;
-        Ok(Settings { brokers, id, interval_us, spool_dir, spool_bytes, disks, docker })
+        let login = self.login.login();
+        Ok(Settings { brokers, login, id, interval_us, spool_dir, spool_bytes, disks, docker })
     }
 }
 

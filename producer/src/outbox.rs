@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use aklight_common::client::blocking::{LinkEvent, ProducerLink};
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::wire::ErrorCode;
+use aklight_common::wire::{ErrorCode, WireError};
 use tracing::{info, warn};
 
 use crate::backlog::{Backlog, Taken};
@@ -61,6 +61,8 @@ pub struct Outbox {
     in_flight: BTreeMap<u64, InFlight>,
     /// The number of samples that brokers refused permanently.
     refused: u64,
+    /// The number of samples that were refused for lack of a right.
+    forbidden: u64,
     is_up: bool,
     /// Whether the number of waiting samples has been logged since a broker last replied.
     late_told: bool,
@@ -88,6 +90,7 @@ impl Outbox {
             backlog,
             in_flight: BTreeMap::new(),
             refused: 0,
+            forbidden: 0,
             is_up: false,
             late_told: false,
         }
@@ -119,8 +122,8 @@ impl Outbox {
                     self.leave_name();
                 }
                 LinkEvent::Refused { sequence, error } => {
-                    warn!("the broker refused sample {sequence} for good: {error}");
                     self.refused += 1;
+                    self.report(sequence, &error);
                     self.answered(sequence);
                 }
             }
@@ -182,6 +185,19 @@ impl Outbox {
             self.late_told = true;
         }
         self.is_up = true;
+    }
+
+    /// Logs a sample that a broker has refused permanently. Without a right, every sample of a topic is refused. These
+    /// refusals are logged only when their number has doubled.
+    fn report(&mut self, sequence: u64, error: &WireError) {
+        if error.code != ErrorCode::Forbidden {
+            return warn!("the broker refused sample {sequence} for good: {error}");
+        }
+        self.forbidden += 1;
+        let count = self.forbidden;
+        if count.is_power_of_two() {
+            warn!("the broker refused sample {sequence} for good ({count} so far): {error}");
+        }
     }
 
     fn disconnected(&mut self) {

@@ -376,7 +376,8 @@ fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError
         }
     };
     let sender = sender::draw(&settings.id);
-    let config = ClientConfig::new(settings.brokers.clone(), &sender);
+    let login = settings.login.clone();
+    let config = ClientConfig { login, ..ClientConfig::new(settings.brokers.clone(), &sender) };
     // The first sequence number given here (1) is never used, because `Outbox` assigns the sequence numbers itself.
     let link = ProducerLink::new(config, 1, clock.clone());
     Ok(Outbox::new(link, &settings.id, sender, Backlog::new(spool)))

@@ -20,6 +20,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::connect::{BrokerListArgs, block_on};
+use crate::login;
 use crate::output::{Output, OutputArgs, printable};
 use crate::watchers::{NOBODY, Watcher, watchers};
 
@@ -110,6 +111,7 @@ async fn connected(brokers: &BrokerListArgs) -> anyhow::Result<Client> {
     let clock = SystemClock::new();
     loop {
         match brokers.connect().await {
+            Err(error) if login::has_failed(&error) => return Err(error),
             Err(_) if u128::from(clock.monotonic_ms()) < BROKER_WITHIN.as_millis() => {
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }

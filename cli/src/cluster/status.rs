@@ -15,6 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::connect::block_on;
 use crate::http::{Http, HttpArgs};
+use crate::login;
 use crate::output::{Format, Output, OutputArgs};
 
 use super::view::View;
@@ -61,6 +62,7 @@ async fn watch(http: &mut Http, output: &mut Output) -> anyhow::Result<()> {
         ticks.tick().await;
         let (value, view) = match look(http).await {
             Ok(seen) => seen,
+            Err(error) if login::has_failed(&error) => return Err(error),
             Err(error) => {
                 anstream::eprintln!("{error:#}");
                 continue;

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use self::findings::{Answers, Finding, Level, examine};
 use crate::connect::block_on;
 use crate::http::{Http, HttpArgs};
+use crate::login;
 use crate::output::{Format, Output, OutputArgs};
 
 /// How long the command waits for a connection to a port.
@@ -44,6 +45,12 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
         let mut http = args.http.any()?;
         Ok(match ask(&mut http).await {
             Ok(answers) => examine(&answers, env!("CARGO_PKG_VERSION")),
+            Err(error) if login::has_failed(&error) => {
+                vec![
+                    Finding::bad("login", format!("{error:#}")),
+                    Finding::bad("login", login::ADVICE.to_owned()),
+                ]
+            }
             Err(error) => without_broker(args, &error),
         })
     })?;

@@ -115,10 +115,11 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
     let end = block_on(async {
         // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
         // would keep trying to connect instead of reporting the error.
-        let mut client = args.http.brokers.connect().await?;
+        let config = args.http.brokers.config().await?;
+        let mut client = Client::connect(config.clone()).await?;
         set_clock(&mut client, &mut app).await;
         client.quit().await?;
-        let asker = Asker { config: args.http.brokers.config(), http: args.http.clone() };
+        let asker = Asker { config, http: args.http.clone() };
         shell::show(app, Theme::new(!no_color()), asker, args.interval).await
     })?;
     Ok(ExitCode::from(end))

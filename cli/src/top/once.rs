@@ -52,7 +52,7 @@ pub async fn print(
     client.quit().await?;
     if app.rows().iter().any(|row| row.stale) {
         let samples = vec![Pattern::new("metrics/docker/#")?];
-        let mut live = Subscription::open(brokers.config(), false, samples);
+        let mut live = Subscription::open(brokers.config().await?, false, samples);
         let listen = async {
             while let Some(event) = live.next().await {
                 app.hear(event);

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use aklight_common::Pattern;
-use aklight_common::client::Subscription;
+use aklight_common::client::{Subscription, SubscriptionEvent};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
 use anyhow::{Context, bail};
@@ -77,6 +77,11 @@ pub async fn show(mut app: App, theme: Theme, asker: Asker, every: Duration) -> 
             }
             event = live.next() => {
                 let Some(event) = event else { bail!("the subscription ended unexpectedly") };
+                if let SubscriptionEvent::Refused(error) = &event
+                    && error.code.is_denial()
+                {
+                    bail!("refused: {error}");
+                }
                 if app.hear(event) {
                     frames.want(frames.every_ms);
                 }

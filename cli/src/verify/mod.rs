@@ -9,15 +9,16 @@ mod findings;
 pub mod folders;
 
 use std::path::PathBuf;
-use std::process::{self, ExitCode};
+use std::process::ExitCode;
 
-use aklight_common::client::{ClientConfig, parse_brokers};
+use aklight_common::client::parse_brokers;
 use aklight_common::clock::{Clock, SystemClock};
 use clap::Args;
 use serde_json::{Value, json};
 
 pub use self::findings::Findings;
-use crate::connect::block_on;
+use crate::connect::{self, block_on};
+use crate::login::CommandLoginArgs;
 use crate::output::{Format, Output, OutputArgs};
 
 /// The arguments of `aklight verify`.
@@ -29,6 +30,8 @@ pub struct VerifyArgs {
     /// Compare the records that these running brokers serve: host:port, separated by commas
     #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses, conflicts_with = "dirs")]
     brokers: Option<Addresses>,
+    #[command(flatten)]
+    login: CommandLoginArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -46,7 +49,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     let mut findings = Findings::default();
     let (counts, said) = match &args.brokers {
-        Some(Addresses(brokers)) => of_brokers(brokers, &mut findings)?,
+        Some(Addresses(brokers)) => of_brokers(brokers, &args.login, &mut findings)?,
         None => of_folders(&args.dirs, &mut findings)?,
     };
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
@@ -71,10 +74,14 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
 /// A summary of how much data was checked, once as JSON and once as text.
 type Told = (Value, String);
 
-fn of_brokers(brokers: &[String], findings: &mut Findings) -> anyhow::Result<Told> {
-    let config = ClientConfig::new(brokers.to_vec(), &format!("verify-{}", process::id()));
-    let brokers::Compared { partitions, records, bytes } =
-        block_on(brokers::compare(&config, findings))?;
+fn of_brokers(
+    brokers: &[String],
+    login: &CommandLoginArgs,
+    findings: &mut Findings,
+) -> anyhow::Result<Told> {
+    let brokers::Compared { partitions, records, bytes } = block_on(async {
+        brokers::compare(&connect::config(brokers, login).await?, findings).await
+    })?;
     let count = brokers.len();
     let said = format!(
         "{count} brokers, {partitions} partitions, {records} records \

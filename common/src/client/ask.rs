@@ -7,17 +7,14 @@
 //! No request here asks the broker to push records, so every line that arrives belongs to the reply to the current
 //! request.
 
-use std::io;
-
-use bytes::{Buf, Bytes, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::ReadHalf;
+use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::config::ClientConfig;
-use super::dial::dial;
+use super::dial::{DialError, dial};
 use super::error::ClientError;
+use super::login::LoginError;
+use super::stream::Stream;
 use super::values::{
     BrokerInfo, ClusterInfo, FetchRequest, Fetched, Message, PartitionInfo, Stored, TopicCount,
 };
@@ -31,50 +28,70 @@ use crate::{Offset, PartitionId, Pattern, Topic};
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// One connection to one broker.
-#[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
     broker: String,
-    stream: TcpStream,
+    stream: Stream,
     cutter: LineCutter,
     out: Vec<u8>,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("broker", &self.broker).finish_non_exhaustive()
+    }
+}
+
 impl Client {
-    /// Connects to the first broker of the list that answers a PING.
+    /// Connects to the first broker of the list that accepts the login and answers a PING.
     ///
     /// # Errors
-    /// [`ClientError::NoBroker`] names each broker with its reason.
+    /// [`ClientError::Login`] if a login has failed. Otherwise [`ClientError::NoBroker`] names each broker with its
+    /// reason.
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
-        let mut tried = Vec::new();
+        let (mut tried, mut denied) = (Vec::new(), None);
         for broker in &config.brokers {
-            match Self::greet(&config, broker).await {
+            match Self::open(&config, broker).await {
                 Ok(client) => return Ok(client),
-                Err(reason) => tried.push(format!("{broker} ({reason})")),
+                // The next broker is still tried, because this one may not have learned of a new key yet.
+                Err(DialError::Login(error)) => {
+                    denied.get_or_insert(ClientError::Login { broker: broker.clone(), error });
+                }
+                Err(DialError::Other(reason)) => tried.push(format!("{broker} ({reason})")),
             }
         }
-        Err(ClientError::NoBroker { tried: tried.join(", ") })
+        Err(denied.unwrap_or_else(|| ClientError::NoBroker { tried: tried.join(", ") }))
     }
 
-    async fn greet(config: &ClientConfig, broker: &str) -> Result<Self, String> {
-        let stream = dial(config, broker).await?;
+    async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
+        let (stream, greeting) = dial(config, broker).await?;
         let cutter = LineCutter::new(config.reply_bytes_max());
         let (config, broker) = (config.clone(), broker.to_owned());
-        let patience = config.request_timeout;
         let mut client = Self { config, broker, stream, cutter, out: Vec::new() };
-        client.config.request_timeout = client.config.greeting_timeout;
-        client.ping().await.map_err(|error| error.to_string())?;
-        if client.config.shows_headers {
-            let asked =
-                client.question(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await;
-            match asked {
+        match client.greet(greeting.auth).await {
+            Ok(()) => Ok(client),
+            Err(ClientError::Login { error, .. }) => Err(error.into()),
+            Err(error) => Err(DialError::Other(error.to_string())),
+        }
+    }
+
+    async fn greet(&mut self, auth: Vec<u8>) -> Result<(), ClientError> {
+        let patience = self.config.request_timeout;
+        self.config.request_timeout = self.config.greeting_timeout;
+        if !auth.is_empty() {
+            self.out = auth;
+            self.answer(|reply| matches!(reply, Reply::Ok)).await?;
+        }
+        self.ping().await?;
+        if self.config.shows_headers {
+            match self.question(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await {
                 // This error is ignored, because it only means that the broker is too old to know the HEADERS command.
                 Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => {}
-                asked => asked.map_err(|error| error.to_string())?,
+                asked => asked?,
             }
         }
-        client.config.request_timeout = patience;
-        Ok(client)
+        self.config.request_timeout = patience;
+        Ok(())
     }
 
     /// Returns the address of the connected broker, as it was given.
@@ -306,9 +323,17 @@ impl Client {
     async fn question(
         &mut self,
         command: &Command<'_>,
-        mut expect: impl FnMut(&Reply<'_>) -> bool + Send,
+        expect: impl FnMut(&Reply<'_>) -> bool + Send,
     ) -> Result<(), ClientError> {
         command.encode(&mut self.out);
+        self.answer(expect).await
+    }
+
+    /// Sends the encoded command, and checks its one-line reply.
+    async fn answer(
+        &mut self,
+        mut expect: impl FnMut(&Reply<'_>) -> bool + Send,
+    ) -> Result<(), ClientError> {
         let mut outcome = Ok(());
         let broker = self.broker.clone();
         self.exchange(&mut |reply| {
@@ -372,7 +397,6 @@ impl Client {
         let waited = self.config.request_timeout;
         let Self { stream, cutter, broker, .. } = self;
         let lost = |source| ClientError::Lost { broker: broker.clone(), source };
-        let (mut reader, mut writer) = stream.split();
         loop {
             while let Some(line) = cutter.next_line() {
                 let Line::Whole(line) = line else {
@@ -380,19 +404,19 @@ impl Client {
                 };
                 let reply =
                     Reply::decode(&line).map_err(|error| ClientError::no_reply(broker, &error))?;
+                if let Reply::Err(error) = &reply
+                    && error.code == ErrorCode::Unauthorized
+                {
+                    let error = LoginError::refused(error);
+                    return Err(ClientError::Login { broker: broker.clone(), error });
+                }
                 if !take(reply) {
                     return Ok(());
                 }
             }
-            let step = async {
-                tokio::select! {
-                    read = read_some(&mut reader, cutter.buffer()) => read,
-                    written = writer.write_buf(&mut out), if out.has_remaining() => {
-                        written.map(|_| ())
-                    }
-                }
-            };
-            match timeout(waited, step).await {
+            let input = cutter.buffer();
+            input.reserve(CHUNK_BYTES);
+            match timeout(waited, stream.step(Some(input), &mut out)).await {
                 Ok(done) => done.map_err(lost)?,
                 Err(_) => return Err(ClientError::TimedOut { broker: broker.clone(), waited }),
             }
@@ -401,14 +425,6 @@ impl Client {
 
     fn unexpected(&self, what: impl Into<String>) -> ClientError {
         ClientError::unexpected(&self.broker, what)
-    }
-}
-
-async fn read_some(reader: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> io::Result<()> {
-    buffer.reserve(CHUNK_BYTES);
-    match reader.read_buf(buffer).await? {
-        0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the broker closed the connection")),
-        _ => Ok(()),
     }
 }
 

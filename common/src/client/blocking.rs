@@ -11,8 +11,8 @@
 //!   └────────── error, timeout ───────────┴─────────────────────────┘
 //! ```
 //!
-//! A connected link first registers the producer, and then sends records. After an error or a timeout, `dialer` chooses
-//! the next broker and the time of the next attempt.
+//! A connected link first logs in and registers the producer, and then sends records. After an error or a timeout,
+//! `dialer` chooses the next broker and the time of the next attempt.
 //!
 //! Only one step may block: resolving a broker's name (`getaddrinfo`). This is usually fast, but in the
 //! worst case it lasts until the resolver times out. A name is resolved once, and again only after its
@@ -26,7 +26,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
@@ -34,12 +34,13 @@ use bytes::Buf;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, SockRef, Socket, Type};
 
+use super::channel::Channel;
 use super::config::ClientConfig;
-use super::dial::plain;
 use super::dialer::Dialer;
+use super::login::{Credentials, LoginError};
 use super::names::Names;
 use super::pipeline::{Pipeline, Settled};
-use super::socket;
+use super::socket::{self, closed, plain};
 use crate::clock::SharedClock;
 use crate::wire::WireError;
 use crate::{Offset, PartitionId};
@@ -100,9 +101,18 @@ impl From<Settled> for LinkEvent {
 
 #[derive(Debug)]
 enum LinkState {
-    Idle { retry_at_ms: u64 },
-    Connecting { socket: Socket, deadline_ms: u64, further: VecDeque<SocketAddr> },
-    Connected { stream: TcpStream },
+    Idle {
+        retry_at_ms: u64,
+    },
+    Connecting {
+        socket: Socket,
+        deadline_ms: u64,
+        further: VecDeque<SocketAddr>,
+        credentials: Credentials,
+    },
+    Connected {
+        stream: Channel,
+    },
 }
 
 /// A producer's connection that reconnects by itself.
@@ -201,17 +211,17 @@ impl ProducerLink {
         match &self.state {
             LinkState::Idle { .. } => None,
             LinkState::Connecting { socket, .. } => Some(socket.as_fd()),
-            LinkState::Connected { stream } => Some(stream.as_fd()),
+            LinkState::Connected { stream } => Some(stream.fd()),
         }
     }
 
     /// Whether the caller must poll the socket for writing as well as for reading.
     #[must_use]
     pub fn wants_write(&self) -> bool {
-        match self.state {
+        match &self.state {
             LinkState::Idle { .. } => false,
             LinkState::Connecting { .. } => true,
-            LinkState::Connected { .. } => self.pipeline.wants_write(),
+            LinkState::Connected { stream } => stream.has_unsent() || self.pipeline.wants_write(),
         }
     }
 
@@ -270,8 +280,9 @@ impl ProducerLink {
     fn advance(&mut self, now_ms: u64, events: &mut Vec<LinkEvent>) -> Result<(), String> {
         if matches!(self.state, LinkState::Idle { retry_at_ms } if now_ms >= retry_at_ms) {
             let broker = self.dialer.broker().ok_or("no broker was given")?;
+            let credentials = self.config.login.read()?;
             let addresses = self.names.addresses(broker, now_ms, resolve)?;
-            self.dial(addresses, now_ms)?;
+            self.dial(addresses, credentials, now_ms)?;
         }
         if matches!(self.state, LinkState::Connecting { .. }) {
             self.check_connecting(now_ms)?;
@@ -287,13 +298,23 @@ impl ProducerLink {
     }
 
     /// Starts to connect to the first of `addresses`. An address that fails at once is skipped.
-    fn dial(&mut self, mut addresses: VecDeque<SocketAddr>, now_ms: u64) -> Result<(), String> {
+    fn dial(
+        &mut self,
+        mut addresses: VecDeque<SocketAddr>,
+        credentials: Credentials,
+        now_ms: u64,
+    ) -> Result<(), String> {
         let mut reason = "its name has no address".to_owned();
         while let Some(address) = addresses.pop_front() {
             match begin(address) {
                 Ok(socket) => {
                     let deadline_ms = now_ms + millis(self.config.connect_timeout);
-                    self.state = LinkState::Connecting { socket, deadline_ms, further: addresses };
+                    self.state = LinkState::Connecting {
+                        socket,
+                        deadline_ms,
+                        further: addresses,
+                        credentials,
+                    };
                     return Ok(());
                 }
                 Err(error) => reason = format!("{address}: {error}"),
@@ -304,20 +325,24 @@ impl ProducerLink {
 
     fn check_connecting(&mut self, now_ms: u64) -> Result<(), String> {
         let idle = LinkState::Idle { retry_at_ms: now_ms };
-        let LinkState::Connecting { socket, deadline_ms, further } =
+        let LinkState::Connecting { socket, deadline_ms, further, credentials } =
             std::mem::replace(&mut self.state, idle)
         else {
             return Ok(());
         };
         let failure = match (socket.take_error(), socket.peer_addr()) {
-            (Ok(None), Ok(_)) => {
+            (Ok(None), Ok(peer)) => {
                 socket::configure(&SockRef::from(&socket), self.config.request_timeout)
                     .map_err(|error| format!("the socket cannot be set up: {error}"))?;
-                self.state = LinkState::Connected { stream: socket.into() };
-                return self.pipeline.connected(now_ms);
+                let peer = peer.as_socket().ok_or("the broker has no IP address")?;
+                let greeting = self.config.greeting(&credentials, peer.ip())?;
+                let broker = self.dialer.broker().unwrap_or_default();
+                let stream = Channel::new(socket.into(), credentials.trust(), broker);
+                self.state = LinkState::Connected { stream: stream.map_err(LoginError)? };
+                return self.pipeline.connected(greeting, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
-                self.state = LinkState::Connecting { socket, deadline_ms, further };
+                self.state = LinkState::Connecting { socket, deadline_ms, further, credentials };
                 return Ok(());
             }
             (Ok(None), Err(_)) => {
@@ -326,23 +351,26 @@ impl ProducerLink {
             (Ok(Some(error)) | Err(error), _) => plain(&error),
         };
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
-        if further.is_empty() { Err(failure) } else { self.dial(further, now_ms) }
+        if further.is_empty() { Err(failure) } else { self.dial(further, credentials, now_ms) }
     }
 
     fn read(&mut self, now_ms: u64) -> Result<(), String> {
         let LinkState::Connected { stream } = &mut self.state else { return Ok(()) };
         let mut chunk = [0_u8; CHUNK_BYTES];
         let mut total = 0;
-        while total < READ_BYTES_MAX {
+        while total < READ_BYTES_MAX || stream.has_unread() {
             match stream.read(&mut chunk) {
-                Ok(0) => return Err("the broker closed the connection".to_owned()),
+                Ok(0) => return Err(closed().to_string()),
                 Ok(read) => {
                     total += read;
                     self.pipeline.received(&chunk[..read], now_ms)?;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error.to_string()),
+                Err(error) => {
+                    return Err(LoginError::of_handshake(&error)
+                        .map_or_else(|| error.to_string(), String::from));
+                }
             }
         }
         Ok(())
@@ -353,10 +381,10 @@ impl ProducerLink {
         loop {
             self.pipeline.fill(now_ms);
             let out = self.pipeline.out();
-            if out.is_empty() {
-                return Ok(());
-            }
-            match stream.write(out) {
+            let written =
+                if out.is_empty() { stream.flush().map(|()| 0) } else { stream.write(out) };
+            match written {
+                Ok(0) => return Ok(()),
                 Ok(written) => out.advance(written),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

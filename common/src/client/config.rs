@@ -1,9 +1,12 @@
-//! The configuration of a client: the brokers, the client's id and the timeouts.
+//! The configuration of a client: the brokers, the client's id, its login and the timeouts.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::backoff::Backoff;
-use crate::limits::LINE_BYTES_MAX;
+use super::login::{Credentials, Login, LoginError};
+use crate::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX};
+use crate::wire::Command;
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
 pub const PORT_DEFAULT: u16 = 7000;
@@ -30,6 +33,11 @@ pub struct ClientConfig {
     pub brokers: Vec<String>,
     /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
+    /// Whether the id of the key and a colon are put before `id`, if there is a key. An account needs no right for such
+    /// an id.
+    pub prefixes_id: bool,
+    /// The key and the certificate authorities.
+    pub login: Login,
     /// How long to wait between attempts to connect.
     pub backoff: Backoff,
     /// How long an attempt to connect may take.
@@ -52,6 +60,8 @@ impl ClientConfig {
         Self {
             brokers,
             id: id.to_owned(),
+            prefixes_id: false,
+            login: Login::default(),
             backoff: Backoff::default(),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             greeting_timeout: GREETING_TIMEOUT_DEFAULT,
@@ -68,6 +78,37 @@ impl ClientConfig {
         const HEAD_BYTES_MAX: usize = 512;
         self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)
     }
+
+    /// Returns what the client says first to the broker at the address `peer`.
+    pub(super) fn greeting(
+        &self,
+        credentials: &Credentials,
+        peer: IpAddr,
+    ) -> Result<Greeting, LoginError> {
+        let mut auth = Vec::new();
+        if let Some(key) = credentials.key_for(peer)? {
+            Command::Auth { token: key.as_bytes() }.encode(&mut auth);
+        }
+        let key_id = credentials.key_id().filter(|_| self.prefixes_id);
+        Ok(Greeting { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })
+    }
+}
+
+/// The part of a connection's first lines that depends on the key. This type has no `Debug`, because it holds the key.
+#[derive(Default)]
+pub(super) struct Greeting {
+    /// The `AUTH` line. It is empty if there is no key.
+    pub(super) auth: Vec<u8>,
+    /// The text to put before the client's id with [`prefixed`].
+    pub(super) id_prefix: String,
+}
+
+/// Returns `prefix` followed by `id`. If that would be too long, the beginning of `id` is left out, because generated
+/// ids differ at their ends.
+pub(super) fn prefixed(prefix: &str, id: &str) -> String {
+    let excess = (prefix.len() + id.len()).saturating_sub(CLIENT_ID_BYTES_MAX);
+    let start = if prefix.is_empty() { 0 } else { id.ceil_char_boundary(excess) };
+    format!("{prefix}{}", &id[start..])
 }
 
 /// The reason why a list of brokers is not valid.
@@ -123,6 +164,15 @@ mod tests {
     fn brokers_are_hosts_with_or_without_a_port() {
         let brokers = parse_brokers("a:7001, b ,[::1]:7002,[::1],10.0.0.1").expect("brokers");
         assert_eq!(brokers, ["a:7001", "b:7000", "[::1]:7002", "[::1]:7000", "10.0.0.1:7000"]);
+    }
+
+    #[test]
+    fn an_id_with_a_prefix_keeps_its_end_and_fits() {
+        assert_eq!(prefixed("shop:", "cli-7"), "shop:cli-7");
+        let prefix = format!("{}:", "k".repeat(64));
+        let long = prefixed(&prefix, &format!("{}.turns.0123abcd", "😀".repeat(24)));
+        assert!(long.starts_with(&prefix) && long.ends_with("😀.turns.0123abcd"), "{long}");
+        assert!(long.len() <= CLIENT_ID_BYTES_MAX);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use super::login::LoginError;
 use crate::wire::WireError;
 use crate::wire::reply::NoReply;
 
@@ -14,6 +15,14 @@ pub enum ClientError {
     NoBroker {
         /// Each broker that was tried, with the reason.
         tried: String,
+    },
+    /// The client cannot log in, or its key was revoked. The connection has ended.
+    #[error("{broker}: {error}")]
+    Login {
+        /// The broker.
+        broker: String,
+        /// The reason.
+        error: LoginError,
     },
     /// The connection broke. It is not known whether the broker carried out the request.
     #[error("the connection to {broker} broke ({source}): try again when the broker is back")]

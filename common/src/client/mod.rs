@@ -15,31 +15,39 @@
 //! - *Temporary errors are retried, all others go to the caller.* After `busy` and `unavailable` the request is repeated after a pause ([`crate::wire::ErrorCode::is_passing`]).
 //! - *Any broker can be used.* The client goes through the list by itself and resolves names again each time (`ProducerLink` does this only when an address has failed for half a minute). If a broker runs but cannot serve (it has no leader, or is cut off from the others), the client moves on to the next one. A change of broker, an outage and its end are each logged once (`telling`).
 //! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a form waits for its caller, or for a broker to come back, its documentation says so.
+//! - *A refused login loses no record.* Every form reads its key and its certificates again for each connection ([`Login`]), and sends `AUTH` first. If a broker refuses the key, or refuses a registration or a subscription for lack of a right, the forms that reconnect log this once and try again.
 //!
-//! Left out: TLS and AUTH (brokers do not ask for them yet).
+//! Left out: client certificates, and the renewal of tokens.
 
 mod ask;
 pub mod backoff;
 pub mod blocking;
+mod channel;
 pub mod config;
 mod dial;
 mod dialer;
 mod error;
+mod login;
 mod names;
 mod pipeline;
 mod producer;
 mod since;
 mod socket;
+mod stream;
 mod subscription;
 mod telling;
+mod tls;
 pub mod values;
 
 pub use ask::Client;
 pub use backoff::Backoff;
 pub use config::{BrokersError, ClientConfig, parse_brokers};
+pub use dial::can_connect;
 pub use error::ClientError;
+pub use login::{Credentials, Login, LoginArgs, LoginError};
 pub use producer::{Producer, Receipt};
 pub use subscription::{Subscription, SubscriptionEvent};
+pub use tls::Trust;
 pub use values::{
     BrokerInfo, ClusterInfo, FetchRequest, Fetched, Message, PartitionInfo, Stored, TopicCount,
 };

@@ -12,7 +12,7 @@
 //!
 //! Records go back to `unsent` when the connection is lost, and after a temporary error (`busy` or `unavailable`).
 //! After a temporary error, no record is sent for a while. A record that no broker would accept is refused by `send`
-//! itself.
+//! itself. The error `unauthorized` is about the connection and not about a record, so it ends the connection.
 //!
 //! Invariants: `records` holds the unanswered records by sequence number. Each of these numbers is in either `unsent`
 //! or `in_flight`, and these two hold nothing else. The highest and the lowest number differ by less than
@@ -31,7 +31,8 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use super::config::ClientConfig;
+use super::config::{ClientConfig, Greeting, prefixed};
+use super::login::LoginError;
 use crate::limits::SEQUENCE_WINDOW;
 use crate::topic::check_topic;
 use crate::wire::command::check_client_id;
@@ -78,6 +79,8 @@ struct Unanswered {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Offline,
+    /// AUTH and REGISTER_PRODUCER were sent, and neither is answered yet.
+    LoggingIn,
     /// REGISTER_PRODUCER was sent and is not answered yet.
     Registering,
     /// REGISTER_PRODUCER was sent again on an existing connection, to change the id. Records wait for the reply.
@@ -85,10 +88,11 @@ enum Phase {
     Ready,
 }
 
-/// The state of one producer.
-#[derive(Debug)]
+/// The state of one producer. This type has no `Debug`, because its output may hold the key.
 pub(crate) struct Pipeline {
     config: ClientConfig,
+    /// The text before the producer id on this connection.
+    id_prefix: String,
     next_sequence: u64,
     records: BTreeMap<u64, Unanswered>,
     unsent: BTreeSet<u64>,
@@ -115,6 +119,7 @@ impl Pipeline {
         let cutter = LineCutter::new(config.reply_bytes_max());
         Self {
             config,
+            id_prefix: String::new(),
             // Sequences are counted from 1.
             next_sequence: next_sequence.max(1),
             records: BTreeMap::new(),
@@ -220,16 +225,19 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Starts to register with the broker on a new connection.
-    pub(crate) fn connected(&mut self, now_ms: u64) -> Result<(), String> {
+    /// Starts to log in and to register with the broker on a new connection.
+    pub(super) fn connected(&mut self, greeting: Greeting, now_ms: u64) -> Result<(), String> {
         debug_assert_eq!(self.phase, Phase::Offline, "one connection at a time");
+        self.out.extend_from_slice(&greeting.auth);
+        self.id_prefix = greeting.id_prefix;
         self.register(now_ms)?;
-        self.phase = Phase::Registering;
+        self.phase = if greeting.auth.is_empty() { Phase::Registering } else { Phase::LoggingIn };
         Ok(())
     }
 
     fn register(&mut self, now_ms: u64) -> Result<(), String> {
-        let id = check_client_id(self.config.id.as_bytes())?;
+        let id = prefixed(&self.id_prefix, &self.config.id);
+        let id = check_client_id(id.as_bytes())?;
         let mut line = Vec::new();
         Command::RegisterProducer { id, mode: ProducerMode::Each }.encode(&mut line);
         self.out.extend_from_slice(&line);
@@ -267,7 +275,17 @@ impl Pipeline {
     fn answered(&mut self, reply: Reply<'_>, now_ms: u64) -> Result<(), String> {
         match (self.phase, reply) {
             (Phase::Registering | Phase::Renaming, Reply::Ok) => self.phase = Phase::Ready,
-            (Phase::Registering | Phase::Renaming, Reply::Err(error)) => {
+            (Phase::LoggingIn, Reply::Ok) => {
+                self.phase = Phase::Registering;
+                return Ok(());
+            }
+            (_, Reply::Err(error)) if error.code == ErrorCode::Unauthorized => {
+                return Err(LoginError::refused(&error).into());
+            }
+            (Phase::LoggingIn | Phase::Registering | Phase::Renaming, Reply::Err(error)) => {
+                if error.code.is_denial() {
+                    return Err(LoginError::refused(&error).into());
+                }
                 return Err(format!("the broker refused the registration: {error}"));
             }
             (Phase::Ready, Reply::Ack { topic, offset, partition }) => {
@@ -405,7 +423,7 @@ impl Pipeline {
 
     fn answer_ms_max(&self) -> u64 {
         let limit = match self.phase {
-            Phase::Registering | Phase::Renaming => self.config.greeting_timeout,
+            Phase::LoggingIn | Phase::Registering | Phase::Renaming => self.config.greeting_timeout,
             Phase::Offline | Phase::Ready => self.config.request_timeout,
         };
         u64::try_from(limit.as_millis()).unwrap_or(u64::MAX / 2)
@@ -435,7 +453,7 @@ mod tests {
     /// Returns a pipeline that is registered and has sent `count` records at time 0.
     fn sent(count: usize) -> Pipeline {
         let mut pipeline = Pipeline::new(ClientConfig::new(Vec::new(), "p"), 1);
-        pipeline.connected(0).expect("a good id");
+        pipeline.connected(Greeting::default(), 0).expect("a good id");
         pipeline.received(b"OK\n", 0).expect("registered");
         for n in 0..count {
             pipeline.send(&format!("t/{n}"), b"", b"x").expect("room");
@@ -475,6 +493,15 @@ mod tests {
         let (first, fifth) = (longest(1), longest(5));
         assert!(first > 0 && first <= 100, "{first}");
         assert!(fifth > 200 && fifth <= 1600, "{fifth}");
+    }
+
+    #[test]
+    fn a_revoked_key_ends_the_connection_and_refuses_no_record() {
+        let mut pipeline = sent(2);
+        let reason = pipeline.received(b"ERR|unauthorized|revoked\n", 0).expect_err("the end");
+        assert!(LoginError::is_reason(&reason), "{reason}");
+        pipeline.disconnected();
+        assert_eq!((pipeline.unanswered(), pipeline.take_answers().len()), (2, 0));
     }
 
     #[test]

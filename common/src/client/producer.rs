@@ -17,17 +17,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
-use super::config::ClientConfig;
+use super::config::{ClientConfig, Greeting};
 use super::dial::dial;
 use super::dialer::Dialer;
 use super::pipeline::{Pipeline, Settled};
+use super::stream::Stream;
 use super::values::Stored;
 use crate::clock::SharedClock;
 use crate::wire::{ErrorCode, WireError};
@@ -192,11 +191,13 @@ async fn run(shared: Arc<Shared>, config: ClientConfig, clock: SharedClock) {
         let reason = match broker {
             None => "no broker was given".to_owned(),
             Some(broker) => match dial(&config, &broker).await {
-                Err(reason) => reason,
-                Ok(stream) => match serve(stream, &shared, &mut dialer, &clock).await {
-                    Ok(never) => match never {},
-                    Err(reason) => reason,
-                },
+                Err(reason) => reason.into(),
+                Ok((stream, greeting)) => {
+                    match serve(stream, greeting, &shared, &mut dialer, &clock).await {
+                        Ok(never) => match never {},
+                        Err(reason) => reason,
+                    }
+                }
             },
         };
         shared.state.lock().pipeline.disconnected();
@@ -207,13 +208,13 @@ async fn run(shared: Arc<Shared>, config: ClientConfig, clock: SharedClock) {
 
 /// Serves one connection until it ends. Always returns an error, which is the reason.
 async fn serve(
-    mut stream: TcpStream,
+    mut stream: Stream,
+    greeting: Greeting,
     shared: &Shared,
     dialer: &mut Dialer,
     clock: &SharedClock,
 ) -> Result<std::convert::Infallible, String> {
-    shared.state.lock().pipeline.connected(clock.monotonic_ms())?;
-    let (mut reader, mut writer) = stream.split();
+    shared.state.lock().pipeline.connected(greeting, clock.monotonic_ms())?;
     let mut input = BytesMut::new();
     let mut out = BytesMut::new();
     let mut announced = false;
@@ -244,9 +245,10 @@ async fn serve(
         };
         input.reserve(CHUNK_BYTES);
         tokio::select! {
-            read = reader.read_buf(&mut input) => {
-                if read.map_err(|error| error.to_string())? == 0 {
-                    return Err("the broker closed the connection".to_owned());
+            done = stream.step(Some(&mut input), &mut out) => {
+                done.map_err(|error| error.to_string())?;
+                if input.is_empty() {
+                    continue;
                 }
                 let mut state = shared.state.lock();
                 let received = state.pipeline.received(&input, clock.monotonic_ms());
@@ -255,9 +257,6 @@ async fn serve(
                 drop(state);
                 shared.room.notify_one();
                 received?;
-            }
-            written = writer.write_buf(&mut out), if out.has_remaining() => {
-                written.map_err(|error| error.to_string())?;
             }
             () = shared.work.notified() => {}
             () = alarm => {}

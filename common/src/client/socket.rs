@@ -31,3 +31,15 @@ pub(crate) fn configure(socket: &SockRef<'_>, silence_max: Duration) -> io::Resu
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(silence_max))
 }
+
+/// Returns the text of a system error in lower case, without the suffix `(os error N)`.
+pub(super) fn plain(error: &io::Error) -> String {
+    let text = error.to_string();
+    let cut = text.find(" (os error").unwrap_or(text.len());
+    text[..cut].to_lowercase()
+}
+
+/// Returns the error for the end of the stream.
+pub(super) fn closed() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the broker closed the connection")
+}

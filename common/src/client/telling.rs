@@ -10,6 +10,14 @@
 //! which means that it answers a record or accepts a subscription. Invariant: at most two lines are
 //! returned between the end of one period of service and the start of the next, however many attempts
 //! there are.
+//!
+//! A failed login is an exception, because a person must correct it. It is logged at once, and once for each reason.
+
+use super::login::LoginError;
+
+/// The maximum number of failed logins that are logged between two periods of service. It is enough for a person who
+/// corrects one mistake after another.
+const LOGINS_TOLD_MAX: usize = 8;
 
 /// A log message about the client's connection to the brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +42,8 @@ pub(crate) struct Telling {
     change_told: bool,
     /// Whether the current outage, in which no broker serves requests, has been logged.
     outage_told: bool,
+    /// The reasons of the failed logins that were logged since a broker last served a request.
+    logins_told: Vec<String>,
 }
 
 impl Telling {
@@ -46,6 +56,7 @@ impl Telling {
             failures: 0,
             change_told: false,
             outage_told: false,
+            logins_told: Vec::new(),
         }
     }
 
@@ -64,7 +75,7 @@ impl Telling {
 
     /// Notes that a broker serves requests. Returns the line to log, if any.
     pub(crate) fn serves(&mut self, broker: &str) -> Option<Word> {
-        let word = if self.outage_told {
+        let word = if self.outage_told || !self.logins_told.is_empty() && !self.change_told {
             let before = self.at.replace(broker.to_owned());
             let how = if before.is_some() { "connected again to" } else { "connected to" };
             Some(Word::Good(format!("{how} {broker}")))
@@ -77,11 +88,15 @@ impl Telling {
         self.failures = 0;
         self.change_told = false;
         self.outage_told = false;
+        self.logins_told.clear();
         word
     }
 
     /// Notes that a connection was lost or an attempt failed. Returns the line to log, if any.
     pub(crate) fn failed(&mut self, broker: &str, reason: &str) -> Option<Word> {
+        if LoginError::is_reason(reason) {
+            return self.login_failed(broker, reason);
+        }
         match self.failed.iter_mut().find(|(failed, _)| failed == broker) {
             Some((_, kept)) => reason.clone_into(kept),
             None => self.failed.push((broker.to_owned(), reason.to_owned())),
@@ -97,6 +112,15 @@ impl Telling {
         let reasons: Vec<_> =
             self.failed.iter().map(|(broker, reason)| format!("{broker}: {reason}")).collect();
         Some(Word::Bad(format!("no broker is available ({}); trying again", reasons.join("; "))))
+    }
+
+    fn login_failed(&mut self, broker: &str, reason: &str) -> Option<Word> {
+        let told = &mut self.logins_told;
+        if told.len() >= LOGINS_TOLD_MAX || told.iter().any(|told| told == reason) {
+            return None;
+        }
+        told.push(reason.to_owned());
+        Some(Word::Bad(format!("{broker}: {reason}; trying again")))
     }
 
     fn arrival(&mut self, broker: &str) -> Option<Word> {
@@ -192,6 +216,18 @@ mod tests {
             bad("no broker is available (a: refused); trying again")
         );
         assert_eq!((telling.connected("a"), telling.serves("a")), (None, good("connected to a")));
+    }
+
+    #[test]
+    fn a_failed_login_is_told_once_even_during_an_outage() {
+        let mut telling = at_a();
+        let wrong = LoginError("wrong key".to_owned()).to_string();
+        assert_eq!((0..9).filter_map(|_| telling.failed("a", "refused")).count(), 1);
+        assert_eq!(telling.failed("b", &wrong), bad("b: cannot log in: wrong key; trying again"));
+        assert_eq!((telling.failed("c", &wrong), telling.failed("b", &wrong)), (None, None));
+        assert_eq!(telling.serves("a"), good("connected again to a"));
+        assert!(telling.failed("a", &wrong).is_some());
+        assert_eq!(telling.serves("a"), good("connected again to a"));
     }
 
     #[test]

@@ -73,6 +73,12 @@ impl ErrorCode {
     pub const fn is_passing(self) -> bool {
         matches!(self, Self::Busy | Self::Unavailable)
     }
+
+    /// Whether the command was refused because of the client's key or rights.
+    #[must_use]
+    pub const fn is_denial(self) -> bool {
+        matches!(self, Self::Unauthorized | Self::Forbidden)
+    }
 }
 
 impl fmt::Display for ErrorCode {

@@ -37,6 +37,7 @@ pub async fn announce(
     let mut on_their_way = FuturesOrdered::new();
     let mut topics = HashSet::new();
     let mut next: Option<Announcement> = None;
+    let mut forbidden = 0_u64;
     loop {
         if let Some(ready) = next.take_if(|next| topics.insert(next.topic.clone())) {
             let Announcement { sequence, topic, payload } = ready;
@@ -54,6 +55,13 @@ pub async fn announce(
                     // stored earlier, before the consumer crashed.
                     Err(error) if error.code == ErrorCode::BadSequence => {
                         debug!(%topic, sequence, "recorded by an earlier run");
+                    }
+                    // Without a right, every alert is refused. This is logged only when the number has doubled.
+                    Err(error) if error.code == ErrorCode::Forbidden => {
+                        forbidden += 1;
+                        if forbidden.is_power_of_two() {
+                            warn!(%topic, %error, so_far = forbidden, "the broker refused to record an alert");
+                        }
                     }
                     Err(error) => warn!(%topic, %error, "the broker refused to record an alert"),
                 }

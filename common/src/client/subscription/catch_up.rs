@@ -50,6 +50,7 @@ impl Task {
         let mut answered = 0;
         while answered < self.patterns.len() {
             match next_said(connection).await? {
+                Said::Denied(error) => return Err(self.denied(error)),
                 Said::Subscribed => answered += 1,
                 Said::SubscriptionRefused(error) if error.code.is_passing() => {
                     return Err(format!("the broker refused the subscription: {error}"));

@@ -11,15 +11,13 @@
 //! was removed from the cluster. The client would then wait for records that can never arrive.
 
 use std::collections::VecDeque;
-use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use bytes::BytesMut;
 use tokio::time::timeout;
 
 use super::acks::Batch;
+use crate::client::stream::Stream;
 use crate::client::values::Message;
 use crate::wire::{Command, ErrorCode, Line, LineCutter, Reply, WireError};
 use crate::{Offset, PartitionId};
@@ -34,6 +32,7 @@ const TOKEN: &[u8] = b"acks";
 /// A request that is not answered yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
+    Auth,
     Headers,
     Register,
     Subscribe,
@@ -49,6 +48,9 @@ enum Request {
 pub(super) enum Said {
     Registered(Vec<(PartitionId, Offset)>),
     RegistrationRefused(WireError),
+    /// The broker has refused the key, or the account lacks a right. The connection must end, because a consumer that
+    /// continued without one of its patterns would acknowledge records that it has not seen.
+    Denied(WireError),
     Subscribed,
     SubscriptionRefused(WireError),
     Message(Message),
@@ -61,10 +63,9 @@ pub(super) enum Said {
     Bye,
 }
 
-/// A socket with its unanswered requests.
-#[derive(Debug)]
+/// A socket with its unanswered requests. This type has no `Debug`, because its output may hold the key.
 pub(super) struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     cutter: LineCutter,
     out: BytesMut,
     questions: VecDeque<Request>,
@@ -73,7 +74,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection. `patience` is the timeout for a reply.
-    pub(super) fn new(stream: TcpStream, reply_bytes_max: usize, patience: Duration) -> Self {
+    pub(super) fn new(stream: Stream, reply_bytes_max: usize, patience: Duration) -> Self {
         let cutter = LineCutter::new(reply_bytes_max);
         Self { stream, cutter, out: BytesMut::new(), questions: VecDeque::new(), patience }
     }
@@ -82,6 +83,12 @@ impl Connection {
     /// silent.
     pub(super) fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
+    }
+
+    /// Sends the `AUTH` line, unless it is empty.
+    pub(super) fn log_in(&mut self, auth: &[u8]) {
+        self.out.extend_from_slice(auth);
+        self.questions.extend((!auth.is_empty()).then_some(Request::Auth));
     }
 
     /// Asks the broker to send the headers of records.
@@ -139,7 +146,9 @@ impl Connection {
                     return Err(format!("the broker knows no leader of partition {id}"));
                 }
                 (Some(Request::Life), Reply::Broker { .. } | Reply::Partition { .. }) => {}
-                (Some(Request::Headers), Reply::Ok) => drop(self.questions.pop_front()),
+                (Some(Request::Auth | Request::Headers), Reply::Ok) => {
+                    self.questions.pop_front();
+                }
                 // An older broker does not know the HEADERS command. It then delivers records without their headers.
                 (Some(Request::Headers), Reply::Err(error))
                     if error.code == ErrorCode::BadCommand =>
@@ -160,6 +169,7 @@ impl Connection {
                     .map(Said::Message)
                     .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
             }
+            (_, Reply::Err(error)) if error.code.is_denial() => Said::Denied(error),
             // The oldest unanswered request is the PING that follows a batch of ACKs (`Request::Barrier`). This error
             // is the reply to one of those ACKs, so the PING stays in the queue.
             (Some(Request::Barrier), Reply::Err(error)) => return Ok(Said::AckRefused(error)),
@@ -186,23 +196,9 @@ impl Connection {
     /// is silent for too long, sends a CLUSTER request to check the broker. Returns an error if the broker
     /// does not reply in time. It is safe to cancel the call.
     pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
-        if !reads && self.out.is_empty() {
-            return std::future::pending().await;
-        }
-        let (mut reader, mut writer) = self.stream.split();
         let buffer = self.cutter.buffer();
         buffer.reserve(CHUNK_BYTES);
-        let io = async {
-            tokio::select! {
-                read = reader.read_buf(buffer), if reads => match read? {
-                    0 => Err(io::Error::other("the broker closed the connection")),
-                    _ => Ok(()),
-                },
-                written = writer.write_buf(&mut self.out), if self.out.has_remaining() => {
-                    written.map(|_| ())
-                }
-            }
-        };
+        let io = self.stream.step(reads.then_some(buffer), &mut self.out);
         match timeout(self.patience, io).await {
             Ok(done) => done.map_err(|error| error.to_string()),
             // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the

@@ -60,7 +60,8 @@ pub enum SubscriptionEvent {
     Message(Message),
     /// The broker permanently refused the registration, a pattern or an acknowledgement. The other requests
     /// are not affected. If the registration was refused, the client still tries it again on the next
-    /// connection.
+    /// connection. After `unauthorized` or `forbidden`, the client logs the reason, connects again and repeats every
+    /// request.
     Refused(WireError),
 }
 

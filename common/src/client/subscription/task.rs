@@ -1,7 +1,7 @@
 //! The background task of a subscription: connects, registers, catches up, and passes pushed records on.
 //!
-//! Each round of the loop is one connection. It begins with `dial` and REGISTER_CONSUMER. What follows depends on the
-//! subscription. A subscription that is not persistent is called *live*.
+//! Each round of the loop is one connection. It begins with `dial`, AUTH and REGISTER_CONSUMER. What follows depends on
+//! the subscription. A subscription that is not persistent is called *live*.
 //!
 //! ```text
 //!  persistent              acknowledgements that are not durable yet ─► SUBSCRIBE ─┐
@@ -22,9 +22,10 @@ use tokio::sync::{mpsc, watch};
 use super::connection::{Connection, Said};
 use super::progress::{Positions, Progress, Seen};
 use super::{Shared, SubscriptionEvent};
-use crate::client::config::ClientConfig;
+use crate::client::config::{ClientConfig, prefixed};
 use crate::client::dial::dial;
 use crate::client::dialer::Dialer;
+use crate::client::login::LoginError;
 use crate::client::values::Message;
 use crate::wire::WireError;
 use crate::wire::command::check_client_id;
@@ -132,12 +133,14 @@ impl Task {
 
     /// Connects to a broker, registers and subscribes.
     async fn open(&mut self) -> Result<Connection, String> {
-        let id = check_client_id(self.config.id.as_bytes())?.to_owned();
         let broker = self.dialer.broker().ok_or("no broker was given")?.to_owned();
-        let stream = dial(&self.config, &broker).await?;
+        let (stream, greeting) = dial(&self.config, &broker).await?;
+        let id = prefixed(&greeting.id_prefix, &self.config.id);
+        check_client_id(id.as_bytes())?;
         let (reply_bytes_max, patience) =
             (self.config.reply_bytes_max(), self.config.greeting_timeout);
         let mut connection = Connection::new(stream, reply_bytes_max, patience);
+        connection.log_in(&greeting.auth);
         if self.config.shows_headers {
             connection.show_headers();
         }
@@ -173,6 +176,7 @@ impl Task {
                 self.tell_refusal(error);
                 Err(reason)
             }
+            Said::Denied(error) => Err(self.denied(error)),
             other => Err(format!("the broker answered the registration with {other:?}")),
         }
     }
@@ -251,9 +255,10 @@ impl Task {
     fn take_said(&mut self, said: Said) -> Result<(), String> {
         match said {
             Said::Message(message) => {
-                self.dialer.proved();
                 if self.unanswered_subscribes > 0 {
                     self.shared.acks.lock().ran_ahead(message.offset, message.partition);
+                } else {
+                    self.dialer.proved();
                 }
                 self.take_message(message);
             }
@@ -261,6 +266,7 @@ impl Task {
                 self.dialer.proved();
                 self.shared.acks.lock().confirmed();
             }
+            Said::Denied(error) => return Err(self.denied(error)),
             Said::Alive => self.dialer.proved(),
             // The refusal is temporary, so the connection is ended. The task reconnects after a pause and sends the
             // acknowledgements again.
@@ -300,6 +306,13 @@ impl Task {
         if fresh {
             self.pending.push_back(SubscriptionEvent::Message(message));
         }
+    }
+
+    /// Tells the caller that the key or a right was refused. Returns the reason for the end of the connection.
+    pub(super) fn denied(&mut self, error: WireError) -> String {
+        let reason = LoginError::refused(&error).into();
+        self.tell_refusal(error);
+        reason
     }
 
     pub(super) fn tell_refusal(&mut self, error: WireError) {

@@ -1,0 +1,102 @@
+//! How a command logs in: with the flags of every client, or with the cluster's secret.
+//!
+//! The secret gives the key `root` and the cluster's certificate authority. On a broker's own machine no flag is needed:
+//! a command looks for the secret in the usual data folders. It uses such a secret only if a broker at a loopback address
+//! shows a certificate that was issued from it. So the key `root` never reaches another program, and a secret that
+//! another cluster has left behind does no harm.
+
+use std::path::PathBuf;
+
+use aklight_auth::{ROOT, SECRET_FILE, Secrets};
+use aklight_common::client::{ClientConfig, ClientError, Login, LoginArgs, can_connect};
+use aklight_common::settings::{folder_in, state_dir};
+use anyhow::{Context, ensure};
+use clap::Args;
+use tokio::net::lookup_host;
+
+/// What a user can do after a failed login.
+pub const ADVICE: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with --ca FILE; \
+or give --cluster-secret-file FILE. On a broker's own machine, a user who may read its data folder needs no flag.";
+
+/// The flags with which a command logs in.
+#[derive(Debug, Clone, Args)]
+pub struct CommandLoginArgs {
+    #[command(flatten)]
+    client: LoginArgs,
+    /// The cluster's secret, which gives the key root and the certificate authority [default: the secret of a broker on
+    /// this machine]
+    #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE", help_heading = "Login")]
+    cluster_secret_file: Option<PathBuf>,
+}
+
+impl CommandLoginArgs {
+    /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over what a secret gives.
+    pub async fn at(&self, addresses: &[String]) -> anyhow::Result<Login> {
+        let given = self.client.login();
+        match &self.cluster_secret_file {
+            Some(file) => {
+                let secrets = Secrets::read(file)?;
+                let missing = || format!("--cluster-secret-file {} does not exist", file.display());
+                Ok(with_secret(given, &secrets.with_context(missing)?))
+            }
+            None if given.is_empty() => Ok(of_this_machine(addresses).await.unwrap_or(given)),
+            None => Ok(given),
+        }
+    }
+}
+
+fn with_secret(login: Login, secrets: &Secrets) -> Login {
+    login.or_key(secrets.key(ROOT, 0)).or_authorities(secrets.authorities_pem())
+}
+
+/// Returns the login from a secret on this machine, if the brokers are on this machine and one of them has that secret.
+async fn of_this_machine(addresses: &[String]) -> Option<Login> {
+    let found = find_secrets().ok()?;
+    for address in addresses {
+        lookup_host(address).await.ok()?.all(|it| it.ip().is_loopback()).then_some(())?;
+    }
+    for address in addresses {
+        for (file, secrets) in &found {
+            let login = with_secret(Login::default(), secrets);
+            let config = ClientConfig { login, ..ClientConfig::new(Vec::new(), ROOT) };
+            if can_connect(&config, address).await {
+                tracing::debug!(file = %file.display(), "logging in with the cluster's secret");
+                return Some(config.login);
+            }
+        }
+    }
+    None
+}
+
+/// Returns the readable secrets in the default data folders of `broker`, `serve` and `up`, in this order, each with its
+/// file. The list is not empty. The error names each file that was tried.
+pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
+    let up = folder_in("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
+    let folders = [
+        folder_in("AKLIGHT_DATA_DIR"),
+        folder_in("AKLIGHT_DIR").map(|dir| dir.join("data")),
+        Some(state_dir().join("data")),
+        Some(up),
+    ];
+    let mut files: Vec<_> = folders.iter().flatten().map(|it| it.join(SECRET_FILE)).collect();
+    files.dedup();
+    let (mut found, mut tried) = (Vec::new(), Vec::new());
+    for file in files {
+        match Secrets::read(&file) {
+            Ok(Some(secrets)) => found.push((file, secrets)),
+            Ok(None) => tried.push(format!("{} does not exist", file.display())),
+            Err(error) => tried.push(error.to_string()),
+        }
+    }
+    ensure!(
+        !found.is_empty(),
+        "no secret was found ({}): name it with --cluster-secret-file",
+        tried.join("; ")
+    );
+    Ok(found)
+}
+
+/// Whether a command has failed because it could not log in. Trying again is then useless.
+pub fn has_failed(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ClientError::Login { .. }))
+}

@@ -1,0 +1,279 @@
+//! How a client logs in: the key that it presents, and the certificate authorities that it trusts.
+//!
+//! [`LoginArgs`] are the flags, and a [`Login`] says where the key and the certificates are. The client reads the files
+//! again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a program runs.
+//!
+//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`.
+//! [`Credentials::key_for`] is the only way to the text of a key.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use super::socket::plain;
+use super::tls::Trust;
+use crate::wire::WireError;
+
+/// The maximum length of a key in bytes. A broker reads 4 KiB from a client that it does not know yet.
+const KEY_BYTES_MAX: usize = 2048;
+
+/// The maximum size of a file of certificates. The bundle of all public authorities has less than a quarter of this.
+const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
+
+/// The value of `--ca` that stands for the authorities of the operating system.
+const SYSTEM: &str = "system";
+
+/// The beginning of the text of every [`LoginError`].
+const FAILED: &str = "cannot log in: ";
+
+/// The flags with which a client logs in. An empty value counts as absent, because Docker Compose passes variables
+/// that are not set as empty strings.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct LoginArgs {
+    /// The key for brokers that ask for one; `aklight keys` makes keys
+    #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
+          value_parser = key, help_heading = "Login")]
+    key: Option<Key>,
+    /// A file that holds the key; it is read again for each connection, and takes precedence over --key
+    #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = path, help_heading = "Login")]
+    key_file: Option<PathBuf>,
+    /// Use TLS, and trust the certificate authorities in this PEM file, or those of the operating system
+    #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
+    ca: Option<PathBuf>,
+    /// Send the key without TLS even to another machine; everybody on the network can then read it
+    #[arg(long, env = "AKLIGHT_PLAIN_KEY", value_parser = clap::builder::FalseyValueParser::new(),
+          action = clap::ArgAction::SetTrue, help_heading = "Login")]
+    plain_key: bool,
+}
+
+/// Accepts every text, because clap's error would show it. The key is checked when it is used.
+#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
+fn key(text: &str) -> Result<Key, Infallible> {
+    Ok(Key(text.trim().to_owned()))
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
+fn path(text: &str) -> Result<PathBuf, Infallible> {
+    Ok(PathBuf::from(text))
+}
+
+impl LoginArgs {
+    /// Returns the login that the flags describe. No file is read yet.
+    #[must_use]
+    pub fn login(&self) -> Login {
+        let given = |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
+        let typed = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
+        let authorities = given(&self.ca).map(|path| match path == Path::new(SYSTEM) {
+            true => Authorities::System,
+            false => Authorities::File(path),
+        });
+        let key = given(&self.key_file).map(KeySource::File).or(typed);
+        Login { key, authorities, allows_plain_key: self.plain_key }
+    }
+}
+
+/// A key (`id.secret`) or a token. It is never shown.
+#[derive(Clone, PartialEq, Eq)]
+struct Key(String);
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Key(…)")
+    }
+}
+
+impl Key {
+    /// Returns the key if it has the form of one. `place` says where it came from.
+    fn checked(self, place: impl fmt::Display) -> Result<Self, LoginError> {
+        let is_valid = self.0.len() <= KEY_BYTES_MAX
+            && self.0.contains('.')
+            && self.0.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+        is_valid.then_some(self).ok_or_else(|| {
+            LoginError(format!("{place} does not hold a key: a key has the form ID.SECRET"))
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum KeySource {
+    Given(Key),
+    File(PathBuf),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Authorities {
+    Pem(String),
+    File(PathBuf),
+    System,
+}
+
+/// Where a client finds its key and its certificate authorities. The default is no key and no TLS.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Login {
+    key: Option<KeySource>,
+    authorities: Option<Authorities>,
+    allows_plain_key: bool,
+}
+
+impl Login {
+    /// Whether neither a key nor an authority is set.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.key.is_none() && self.authorities.is_none()
+    }
+
+    /// Sets the key, unless one is set already.
+    #[must_use]
+    pub fn or_key(self, key: String) -> Self {
+        Self { key: self.key.or(Some(KeySource::Given(Key(key)))), ..self }
+    }
+
+    /// Turns TLS on with the certificates in `pem`, unless it is on already.
+    #[must_use]
+    pub fn or_authorities(self, pem: String) -> Self {
+        Self { authorities: self.authorities.or(Some(Authorities::Pem(pem))), ..self }
+    }
+
+    /// Reads the key and the certificates for one connection.
+    ///
+    /// # Errors
+    /// When a file is missing or has the wrong content. A service tries again later.
+    pub fn read(&self) -> Result<Credentials, LoginError> {
+        let key = match &self.key {
+            None => None,
+            Some(KeySource::Given(key)) => Some(key.clone().checked("--key (AKLIGHT_KEY)")?),
+            Some(KeySource::File(path)) => {
+                let text = read("--key-file", path, 2 * KEY_BYTES_MAX)?;
+                Some(
+                    Key(String::from_utf8_lossy(&text).trim().to_owned())
+                        .checked(path.display())?,
+                )
+            }
+        };
+        let trust = self.authorities.as_ref().map(|authorities| match authorities {
+            Authorities::Pem(pem) => Trust::of_pem(pem.as_bytes()).map_err(LoginError),
+            Authorities::File(path) => Trust::of_pem(&read("--ca", path, CERTIFICATES_BYTES_MAX)?)
+                .map_err(|why| LoginError(format!("--ca {}: {why}", path.display()))),
+            Authorities::System => Trust::of_system().map_err(LoginError),
+        });
+        Ok(Credentials { key, trust: trust.transpose()?, allows_plain_key: self.allows_plain_key })
+    }
+}
+
+/// Reads at most `bytes_max` bytes of the file that `flag` names.
+fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
+        Ok(_) => Ok(bytes),
+        Err(error) => {
+            Err(LoginError(format!("{flag} {} cannot be read: {}", path.display(), plain(&error))))
+        }
+    }
+}
+
+/// The key and the TLS settings for one connection.
+#[derive(Debug)]
+pub struct Credentials {
+    key: Option<Key>,
+    trust: Option<Trust>,
+    allows_plain_key: bool,
+}
+
+impl Credentials {
+    /// Returns the TLS settings. If there are any, the connection must use TLS.
+    #[must_use]
+    pub const fn trust(&self) -> Option<&Trust> {
+        self.trust.as_ref()
+    }
+
+    /// Returns the key to send to the broker at the address `peer`, if there is a key.
+    ///
+    /// # Errors
+    /// When the key would cross a network in clear text.
+    pub fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
+        let is_safe = self.trust.is_some() || peer.to_canonical().is_loopback();
+        match &self.key {
+            Some(_) if !is_safe && !self.allows_plain_key => Err(LoginError(format!(
+                "the key is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --plain-key"
+            ))),
+            key => Ok(key.as_ref().map(|key| key.0.as_str())),
+        }
+    }
+
+    /// Returns the id of the key. A token, which begins with `{"` in base64, has none.
+    pub(super) fn key_id(&self) -> Option<&str> {
+        let key = self.key.as_ref().filter(|key| !key.0.starts_with("eyJ"))?;
+        key.0.rsplit_once('.').map(|(id, _)| id)
+    }
+}
+
+/// The reason why a client cannot log in, or why its account may not do its work. A person must correct this.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{FAILED}{0}")]
+pub struct LoginError(pub String);
+
+impl LoginError {
+    /// Returns the error for a request that a broker has refused with `unauthorized` or `forbidden`.
+    pub(super) fn refused(error: &WireError) -> Self {
+        Self(format!("the broker answers {error}"))
+    }
+
+    /// Returns the error for a failed TLS handshake, if the cause is TLS and not the network.
+    #[must_use]
+    pub fn of_handshake(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        super::tls::explain(error).map(Self)
+    }
+
+    /// Whether the reason for the end of a connection is the text of a `LoginError`.
+    pub(super) fn is_reason(reason: &str) -> bool {
+        reason.starts_with(FAILED)
+    }
+}
+
+/// The clients that reconnect keep the reason for the end of a connection as a text.
+impl From<LoginError> for String {
+    fn from(error: LoginError) -> Self {
+        error.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn a_key_goes_in_clear_text_to_loopback_only() {
+        let login = Login::default().or_key("a.b.c".to_owned());
+        let credentials = login.read().expect("a key");
+        for near in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(credentials.key_for(near.parse().expect(near)), Ok(Some("a.b.c")));
+        }
+        let error = credentials.key_for(OTHER).expect_err("another machine").to_string();
+        assert!(error.contains("--ca") && error.contains("--plain-key"), "{error}");
+        let allowed = Login { allows_plain_key: true, ..login }.read().expect("a key");
+        assert_eq!((allowed.key_for(OTHER), allowed.key_id()), (Ok(Some("a.b.c")), Some("a.b")));
+        assert_eq!(Login::default().read().expect("nothing").key_for(OTHER), Ok(None));
+    }
+
+    #[test]
+    fn a_key_is_never_shown() {
+        let login = Login::default().or_key("a.canary".to_owned());
+        assert!(!format!("{login:?} {:?}", login.read()).contains("canary"));
+        for wrong in ["canary", "a.canary\nQUIT", "a.canary|x"] {
+            let error = Login::default().or_key(wrong.to_owned()).read().expect_err(wrong);
+            assert!(!error.to_string().contains("canary"), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_empty_setting_is_absent() {
+        let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
+        let args = LoginArgs { key: Some(Key(String::new())), key_file, ca, plain_key: false };
+        assert!(args.login().is_empty());
+    }
+}

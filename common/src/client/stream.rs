@@ -1,0 +1,72 @@
+//! The connection of an async client to a broker, with or without TLS.
+//!
+//! TLS keeps written bytes in a buffer of its own while the socket is full. [`Stream::step`] therefore always flushes,
+//! even if the caller has nothing more to write. Otherwise the end of a large request would never be sent.
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+
+use super::socket::closed;
+
+/// A TCP stream or a TLS stream.
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
+
+/// An open connection.
+pub(super) struct Stream(Box<dyn Duplex>);
+
+impl std::fmt::Debug for Stream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Stream").finish_non_exhaustive()
+    }
+}
+
+impl Stream {
+    pub(super) fn new(stream: impl Duplex + 'static) -> Self {
+        Self(Box::new(stream))
+    }
+
+    /// Waits until bytes were taken from `out` or appended to `input`. The end of the stream is an error. It is safe to
+    /// cancel the call.
+    pub(super) async fn step(
+        &mut self,
+        mut input: Option<&mut BytesMut>,
+        out: &mut impl Buf,
+    ) -> io::Result<()> {
+        poll_fn(|context| {
+            let written = self.poll_write(context, out);
+            let Some(input) = input.as_deref_mut() else { return written };
+            // What was read takes precedence over a failed write, because it may say why the broker has closed.
+            match pin!(self.0.read_buf(input)).poll(context) {
+                Poll::Pending => written,
+                Poll::Ready(Ok(0)) => Poll::Ready(Err(closed())),
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    Poll::Ready(Err(closed()))
+                }
+                Poll::Ready(read) => Poll::Ready(read.map(drop)),
+            }
+        })
+        .await
+    }
+
+    fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        out: &mut impl Buf,
+    ) -> Poll<io::Result<()>> {
+        let stream = Pin::new(&mut self.0);
+        if out.has_remaining() {
+            return stream.poll_write(context, out.chunk()).map_ok(|written| out.advance(written));
+        }
+        match stream.poll_flush(context) {
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The TLS settings of every client, for the line protocol and for HTTP.
+//!
+//! A cluster's own authority issues certificates to that cluster's brokers only. So a client that trusts such an
+//! authority asks for the fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other
+//! authority, the client asks for the broker's host name and verifies it, as a browser does.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::Resumption;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+
+use crate::tls::{AUTHORITY_NAME, BROKER_NAME};
+
+/// The authorities that a client trusts.
+#[derive(Debug, Clone)]
+pub struct Trust {
+    config: Arc<ClientConfig>,
+    is_of_cluster: bool,
+}
+
+impl Trust {
+    /// Trusts the certificates in a PEM text. An error is a text for people.
+    pub(super) fn of_pem(pem: &[u8]) -> Result<Self, String> {
+        let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
+        Self::of(certificates, "it holds no certificate in the PEM format")
+    }
+
+    /// Trusts the authorities of the operating system. An error is a text for people.
+    pub(super) fn of_system() -> Result<Self, String> {
+        Self::of(
+            rustls_native_certs::load_native_certs().certs,
+            "this system has no certificate authorities: install ca-certificates, or name a file with --ca",
+        )
+    }
+
+    fn of(
+        certificates: impl IntoIterator<Item = CertificateDer<'static>>,
+        if_none: &str,
+    ) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates);
+        if roots.is_empty() {
+            return Err(if_none.to_owned());
+        }
+        let is_of_cluster = (roots.roots.iter())
+            .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        // These settings serve one connection, so a stored session would never be used.
+        config.resumption = Resumption::disabled();
+        Ok(Self { config: Arc::new(config), is_of_cluster })
+    }
+
+    /// Returns the settings for rustls.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.config)
+    }
+
+    /// Returns the host name that the certificate of the broker at `host:port` must have.
+    #[must_use]
+    pub fn host_of<'a>(&self, broker: &'a str) -> &'a str {
+        match self.is_of_cluster {
+            true => BROKER_NAME,
+            false => broker.rsplit_once(':').map_or(broker, |(host, _)| host),
+        }
+    }
+
+    /// Returns [`Self::host_of`] in the form that rustls takes.
+    pub(super) fn name_of(&self, broker: &str) -> Result<ServerName<'static>, String> {
+        let host = self.host_of(broker).trim_matches(['[', ']']);
+        ServerName::try_from(host.to_owned())
+            .map_err(|_| format!("no certificate can have the name {host}"))
+    }
+}
+
+/// Returns what went wrong and what to do, if TLS is among the causes of an error.
+pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
+    // `source` of an `io::Error` skips the error that it wraps.
+    let mut causes = std::iter::successors(Some(error), |&error| {
+        match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
+            None => error.source(),
+        }
+    });
+    Some(match causes.find_map(|cause| cause.downcast_ref::<rustls::Error>())? {
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => "the broker's certificate is not from a trusted authority: is --ca or the secret that of another cluster?"
+            .to_owned(),
+        error @ rustls::Error::InvalidCertificate(_) => error.to_string(),
+        error => format!("TLS failed ({error}): does the broker have a secret or a certificate?"),
+    })
+}
