@@ -15,13 +15,17 @@ const CHARS_MAX: usize = 1_000;
 
 const HEAD_BYTES: usize = 8;
 
-/// Returns the last lines of a container's output, without colours and without empty lines.
+/// What precedes the token in a login link. AKLight's own containers print such links, and a link gives all rights.
+/// So the token must not reach a record, which every viewer can read.
+const LOGIN_MARK: &str = "#login=";
+
+/// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
 #[must_use]
 pub fn last_lines(answer: &[u8]) -> String {
     let text = String::from_utf8_lossy(&joined(answer)).into_owned();
     let text = plain(&text);
-    let lines: Vec<&str> =
-        text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
+    let lines = text.lines().map(|line| line.split(LOGIN_MARK).next().unwrap_or_default());
+    let lines: Vec<&str> = lines.map(str::trim_end).filter(|line| !line.is_empty()).collect();
     let last = lines[lines.len().saturating_sub(LINES)..].join("\n");
     let skipped = last.chars().count().saturating_sub(CHARS_MAX);
     last.chars().skip(skipped).collect()
@@ -85,6 +89,11 @@ mod tests {
         assert_eq!(last_lines(pieces.concat().as_bytes()), said);
         assert_eq!(last_lines(b""), "");
         assert_eq!(last_lines(&framed(&["cut off"])[..12]), "cut");
+    }
+
+    #[test]
+    fn the_token_of_a_login_link_is_left_out() {
+        assert_eq!(last_lines(b"open http://a/#login=x.y.z\nfailed"), "open http://a/\nfailed");
     }
 
     #[test]
