@@ -74,7 +74,8 @@ impl HttpArgs {
         Ok(Http { addresses: self.addresses().into_iter().take(1).collect(), ..self.any()? })
     }
 
-    fn addresses(&self) -> Vec<String> {
+    /// Returns the addresses at which the brokers serve HTTP.
+    pub fn addresses(&self) -> Vec<String> {
         self.http.as_ref().map_or_else(|| self.brokers.http(), |http| http.0.clone())
     }
 }

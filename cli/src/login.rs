@@ -33,15 +33,18 @@ impl CommandLoginArgs {
     /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over what a secret gives.
     pub async fn at(&self, addresses: &[String]) -> anyhow::Result<Login> {
         let given = self.client.login();
-        match &self.cluster_secret_file {
-            Some(file) => {
-                let secrets = Secrets::read(file)?;
-                let missing = || format!("--cluster-secret-file {} does not exist", file.display());
-                Ok(with_secret(given, &secrets.with_context(missing)?))
-            }
+        match self.secrets()? {
+            Some(secrets) => Ok(with_secret(given, &secrets)),
             None if given.is_empty() => Ok(of_this_machine(addresses).await.unwrap_or(given)),
             None => Ok(given),
         }
+    }
+
+    /// Returns the secrets that `--cluster-secret-file` names, if the flag is given.
+    pub fn secrets(&self) -> anyhow::Result<Option<Secrets>> {
+        let Some(file) = &self.cluster_secret_file else { return Ok(None) };
+        let missing = || format!("--cluster-secret-file {} does not exist", file.display());
+        Secrets::read(file)?.with_context(missing).map(Some)
     }
 }
 

@@ -7,10 +7,12 @@
 //! Exit codes: 0 for success, 1 for a failure, 2 for wrong usage, 130 after Ctrl-C. The code is also 0 after an orderly
 //! shutdown on SIGTERM, and after the reader has closed the output (`| head`).
 
+mod accounts;
 mod alerts;
 mod backup;
 mod chaos;
 mod child;
+mod client_keys;
 mod cluster;
 mod connect;
 mod debug;
@@ -21,9 +23,11 @@ mod forget;
 mod generate;
 mod http;
 mod login;
+mod login_link;
 mod output;
 mod produce;
 mod rules;
+mod secret;
 mod stored;
 mod tail;
 mod top;
@@ -83,6 +87,14 @@ enum Command {
     Topics(topics::TopicsArgs),
     /// Show brokers, leaders and how far copies are behind; add, remove or replace brokers
     Cluster(cluster::ClusterArgs),
+    /// Print a link that logs a browser in to the page
+    LoginLink(login_link::LoginLinkArgs),
+    /// List, add and change the people who may log in, and end their sessions
+    Users(accounts::users::UsersArgs),
+    /// List, add and change the keys with which programs log in
+    Keys(accounts::keys::KeysArgs),
+    /// Create or replace the cluster's secret, and print what is derived from it
+    Secret(secret::SecretArgs),
     /// Make a broker fail on purpose, to see how the others react
     Fault(fault::FaultArgs),
     /// Break a cluster on purpose, under load, and check that it loses nothing
@@ -165,6 +177,10 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Fetch(args) => fetch::run(&args),
         Command::Topics(args) => topics::run(&args),
         Command::Cluster(args) => cluster::run(&args),
+        Command::LoginLink(args) => login_link::run(&args),
+        Command::Users(args) => accounts::users::run(&args),
+        Command::Keys(args) => accounts::keys::run(&args),
+        Command::Secret(args) => secret::run(&args),
         Command::Chaos(args) => chaos::run(&args),
         Command::Fault(args) => fault::run(&args),
         Command::Verify(args) => verify::run(&args),

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use assert_cmd::cargo::cargo_bin;
 
-const COMMANDS: [&str; 20] = [
+const COMMANDS: [&str; 24] = [
     "up",
     "broker",
     "producer",
@@ -19,6 +19,10 @@ const COMMANDS: [&str; 20] = [
     "fetch",
     "topics",
     "cluster",
+    "login-link",
+    "users",
+    "keys",
+    "secret",
     "fault",
     "chaos",
     "debug",

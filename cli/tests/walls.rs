@@ -182,6 +182,7 @@ fn files_are_opened_in_few_rooms() {
             door("consumer/src/alerts/store.rs", "offsets and alert state: read, or set aside"),
             door("consumer/src/alerts/dead.rs", "appends lines to alerts.dead, which is no log"),
             door("cli/src/backup/", "copies folders, and puts them back"),
+            door("cli/src/client_keys.rs", "writes the files of keys, with their owner and mode"),
             door("cli/src/verify/folders.rs", "looks for logs in the folders that it is given"),
             door("cli/src/up/mod.rs", "makes its folder, for the rules of a demonstration"),
             door("cli/src/chaos/", "makes the folders of its brokers, fills a disk, removes all"),

@@ -8,6 +8,9 @@
 //! The folder `spool/` holds the records that producers could not send yet. It is not part of the
 //! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
 //! them.
+//!
+//! The cluster's secret and the files of keys are not part of the backup either, so a stolen backup gives no access to
+//! the cluster. Users, their password hashes and the rights of keys are in the metadata, and are restored.
 
 mod folders;
 mod pack;
@@ -18,6 +21,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use aklight_auth::SECRET_FILE;
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_common::private;
 use aklight_common::settings::state_dir;
@@ -78,6 +82,9 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let Packed { logs, bytes } = packed;
     // Printed to standard error, because the backup may go to standard output.
     anstream::eprintln!("{logs} logs of {} copied in {seconds:.1} s: {bytes} bytes", dir.display());
+    anstream::eprintln!(
+        "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -124,5 +131,14 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         checked.logs,
         dir.display()
     )?;
+    let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
+    if !folders::brokers(dir)?.iter().all(has_secret) {
+        writeln!(
+            out,
+            "A backup holds no {SECRET_FILE}. If the broker had one, put your copy back before the start. With \
+             a new secret, passwords stay valid, but every client needs its key (`aklight keys show`) and the \
+             certificate (`aklight secret ca`) again."
+        )?;
+    }
     Ok(ExitCode::SUCCESS)
 }

@@ -29,6 +29,8 @@ const DISK_FULL_PERCENT: f64 = 95.0;
 pub struct Answers {
     /// The answer to `/cluster`.
     pub cluster: Value,
+    /// The answer to `/auth/me`, or null if the broker's release does not have this route.
+    pub me: Value,
     /// The local time when the broker was asked, in Unix milliseconds.
     pub asked_ms: u64,
     /// For each machine, the newest record about the CPU and memory use of its producer.
@@ -95,6 +97,7 @@ impl Finding {
 /// Examines a broker's answers to `aklight doctor`, and returns the findings. `version` is the version of this program.
 pub fn examine(answers: &Answers, version: &str) -> Vec<Finding> {
     let mut findings = brokers(&answers.cluster, version);
+    findings.extend(insecure(&answers.me));
     findings.extend(clock(answers));
     findings.extend(machines(&answers.costs, &answers.infos));
     findings.extend(disks(&answers.disks));
@@ -131,6 +134,12 @@ fn brokers(cluster: &Value, version: &str) -> Vec<Finding> {
         Finding::note("version", text)
     });
     findings
+}
+
+fn insecure(me: &Value) -> Option<Finding> {
+    let text = "the broker runs with --insecure, so everybody who can connect can read and change everything: \
+                start it without this setting, and give its clients keys (`aklight keys`)";
+    (me["insecure"] == true).then(|| Finding::note("security", text.to_owned()))
 }
 
 /// Compares the local clock with the time in the broker's answer.
@@ -297,6 +306,7 @@ mod tests {
     fn answers() -> Answers {
         let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
         Answers {
+            me: Value::Null,
             cluster: json!({
                 "version": "1.2.3",
                 "brokers": [{ "id": 1, "address": "h:7000", "state": "alive" }],

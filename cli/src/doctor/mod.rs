@@ -69,12 +69,14 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 
 async fn ask(http: &mut Http) -> anyhow::Result<Answers> {
     let cluster = http.get("/cluster").await?;
+    let me = http.get("/auth/me").await.unwrap_or_default();
     let asked_ms = SystemClock::new().wall_ms();
     let mut last = async |pattern: &str| -> anyhow::Result<Value> {
         http.get(&format!("/api/last?match={pattern}")).await
     };
     Ok(Answers {
         cluster,
+        me,
         asked_ms,
         costs: last("metrics/docker/%2B/cost").await?,
         infos: last("info/docker/%2B").await?,

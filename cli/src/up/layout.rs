@@ -38,6 +38,8 @@ pub struct Layout {
     pub brokers: Vec<Broker>,
     /// A message that explains the number of brokers. It is set only if the number may surprise the user.
     pub remark: Option<String>,
+    /// The address of the page as people type it, if the user has named one.
+    pub public_url: Option<String>,
 }
 
 /// The addresses and the folder of one broker.
@@ -77,7 +79,7 @@ impl Layout {
                     data.display()
                 )
             });
-            return Ok(Self { brokers: vec![place(1, data)], remark });
+            return Ok(Self { brokers: vec![place(1, data)], remark, public_url: None });
         }
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
@@ -93,12 +95,16 @@ impl Layout {
             None => wanted.unwrap_or(BROKERS_DEFAULT),
         };
         let brokers = (1..=count).map(|id| place(id, folder(id))).collect();
-        Ok(Self { brokers, remark: None })
+        Ok(Self { brokers, remark: None, public_url: None })
     }
 
     /// Returns the layout of `aklight serve`, which has one broker.
     pub fn alone(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
-        Self { brokers: vec![Broker { id: 1, line, http, peer: line, data }], remark: None }
+        Self {
+            brokers: vec![Broker { id: 1, line, http, peer: line, data }],
+            remark: None,
+            public_url: None,
+        }
     }
 
     /// Checks that all ports are free. This happens before the brokers start, because another process that answers on a
@@ -131,7 +137,8 @@ impl Layout {
 
     /// Returns the address of the first broker's web page.
     pub fn page(&self) -> String {
-        self.brokers.first().map_or_else(String::new, |broker| format!("http://{}/", broker.http))
+        let first = || self.brokers.first().map(|broker| format!("http://{}/", broker.http));
+        self.public_url.clone().or_else(first).unwrap_or_default()
     }
 
     /// Returns the command line of a broker.

@@ -7,10 +7,12 @@
 //! consumer, the producers, the brokers.
 //!
 //! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints
-//! the output of all of them, and [`supervisor`] is the loop that keeps them running. Unlike
+//! the output of all of them, and [`supervisor`] is the loop that keeps them running. [`access`] gives clients their
+//! keys if the brokers are closed. Unlike
 //! docker-compose, `up` does not support features such as resource limits and networks. It cannot add
 //! brokers to a cluster either. `aklight cluster add` adds a broker that was started by hand.
 
+mod access;
 mod console;
 mod layout;
 pub mod serve;
@@ -20,6 +22,7 @@ mod supervisor;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, SECRET_FILE, Secrets};
 use aklight_common::atomic_file;
 use aklight_common::clock::SystemClock;
 use aklight_common::logging::{LogArgs, LogFormat};
@@ -28,6 +31,7 @@ use aklight_common::settings::state_dir;
 use anyhow::Context;
 use clap::Args;
 
+use access::Access;
 use layout::{Layout, PORT_MAX};
 use service::Service;
 use supervisor::Supervisor;
@@ -51,6 +55,9 @@ pub struct UpArgs {
     /// Let `aklight fault` break the brokers on purpose
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
+    /// Ask for a key or a login, for machines that several people share; the secret is DIR/cluster.secret
+    #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
+    closed: bool,
     /// The folder for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
     /// root, in ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_UP_DIR", default_value_os_t = state_dir().join("up"),
@@ -78,8 +85,14 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     };
     // The rules are checked now, because a consumer that cannot start would be restarted for ever.
     aklight_consumer::load::load_rules(&rules)?;
-    let services = services(args, log, &layout, &rules);
-    Supervisor::new(services, layout, &args.dir, SystemClock::new())?.run()
+    let mut services = services(args, log, &layout, &rules);
+    let secret_file = args.dir.join(SECRET_FILE);
+    if args.closed {
+        Secrets::read_or_create(&secret_file)?;
+    }
+    let access = args.closed.then(|| Access::new(secret_file, &args.dir));
+    with_access(&mut services, access.as_ref());
+    Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?.run()
 }
 
 /// Writes the rules of the demonstration, for people to read and change. An existing file is kept.
@@ -101,6 +114,7 @@ fn services(args: &UpArgs, log: &LogArgs, layout: &Layout, rules: &Path) -> Vec<
     for broker in &layout.brokers {
         let mut command = layout.command_of(broker);
         command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
+        command.extend(args.closed.then(|| "--closed".to_owned()));
         services.push(Service::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
     }
     for id in ["producer1", "producer2"] {
@@ -120,6 +134,18 @@ fn services(args: &UpArgs, log: &LogArgs, layout: &Layout, rules: &Path) -> Vec<
     services.push(Service::new("consumer1", STAGE_CONSUMERS, command));
     with_log(&mut services, log);
     services
+}
+
+/// Tells the brokers where the secret is, and the clients where their keys are.
+fn with_access(services: &mut [Service], access: Option<&Access>) {
+    let Some(access) = access else { return };
+    for service in services {
+        match service.stage {
+            STAGE_BROKERS => service.add_args([access.secret_flag()]),
+            STAGE_PRODUCERS => service.add_args(access.client_flags(PRODUCER_KEY)),
+            _ => service.add_args(access.client_flags(CONSUMER_KEY)),
+        }
+    }
 }
 
 /// Passes the log settings of this command to all processes.

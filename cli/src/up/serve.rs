@@ -4,21 +4,27 @@
 //! processes that die, and keeps all its data in one folder. The three processes inherit the environment, and each
 //! reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer).
 //! `aklight serve` therefore needs no options for these settings.
+//!
+//! The broker decides whether it is closed, creates the secret and prints the login link. If it is closed, the producer
+//! and the consumer get their keys in files ([`Access`]), and use TLS.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use aklight_auth::SECRET_FILE;
+use aklight_broker::config::{SecurityArgs, TlsMode};
 use aklight_common::clock::SystemClock;
 use aklight_common::logging::LogArgs;
 use aklight_common::private;
 use aklight_common::settings::state_dir;
 use clap::Args;
 
+use super::access::Access;
 use super::layout::Layout;
 use super::service::Service;
 use super::supervisor::Supervisor;
-use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS, text, with_log};
+use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS, text, with_access, with_log};
 
 /// The arguments of `aklight serve`.
 #[derive(Debug, Args)]
@@ -27,8 +33,8 @@ pub struct ServeArgs {
     #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
           value_name = "DIR")]
     dir: PathBuf,
-    /// Where clients, and producers on other machines, connect. There is no login yet: 0.0.0.0:7000 opens it to every
-    /// machine that can reach this one
+    /// Where clients, and producers on other machines, connect. With 0.0.0.0:7000, other machines can connect, and all
+    /// clients need a key or a login
     #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "IP:PORT")]
     listen: SocketAddr,
     /// Where the web page is served
@@ -39,12 +45,56 @@ pub struct ServeArgs {
         value_name = "IP:PORT"
     )]
     listen_http: SocketAddr,
+    #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
+    security: SecurityArgs,
+}
+
+impl ServeArgs {
+    /// Returns the files of the secret and of the keys, if the broker's clients need a key or TLS.
+    fn access(&self) -> Option<Access> {
+        let SecurityArgs { cluster_secret_file, closed, insecure, tls, .. } = &self.security;
+        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        let is_reachable = !(is_loopback(self.listen) && is_loopback(self.listen_http));
+        let is_closed = !insecure && (*closed || is_reachable);
+        (is_closed || *tls == TlsMode::Required).then(|| {
+            let default = || self.dir.join("data").join(SECRET_FILE);
+            Access::new(cluster_secret_file.clone().unwrap_or_else(default), &self.dir)
+        })
+    }
+
+    /// Returns the broker's flags for security. `has_access` says that the secret's file is named elsewhere.
+    fn security_flags(&self, has_access: bool) -> impl Iterator<Item = String> {
+        let SecurityArgs {
+            cluster_secret_file,
+            closed,
+            insecure,
+            tls,
+            tls_cert,
+            tls_key,
+            public_url,
+            max_logins,
+        } = &self.security;
+        let file = |flag: &str, path: Option<&PathBuf>| Some(format!("--{flag}={}", text(path?)));
+        let tls = if *tls == TlsMode::Required { "required" } else { "optional" };
+        let flags = [
+            file("cluster-secret-file", cluster_secret_file.as_ref().filter(|_| !has_access)),
+            closed.then(|| "--closed".to_owned()),
+            insecure.then(|| "--insecure".to_owned()),
+            Some(format!("--tls={tls}")),
+            file("tls-cert", tls_cert.as_ref()),
+            file("tls-key", tls_key.as_ref()),
+            public_url.as_ref().map(|url| format!("--public-url={url}")),
+            Some(format!("--max-logins={max_logins}")),
+        ];
+        flags.into_iter().flatten()
+    }
 }
 
 /// Runs the three processes until the program is ended.
 pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let in_dir = |name: &str| text(&args.dir.join(name));
     let layout = Layout::alone(near(args.listen), near(args.listen_http), args.dir.join("data"));
+    let layout = Layout { public_url: args.security.public_url.clone(), ..layout };
     private::keep();
     let brokers = format!("--brokers={}", layout.for_clients());
     let command = |words: &[String]| words.to_vec();
@@ -79,8 +129,11 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
             ]),
         ),
     ];
+    let access = args.access();
+    services[0].add_args(args.security_flags(access.is_some()));
+    with_access(&mut services, access.as_ref());
     with_log(&mut services, log);
-    Supervisor::new(services, layout, &args.dir, SystemClock::new())?.run()
+    Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?.run()
 }
 
 /// Returns the address that local processes must connect to in order to reach a server that listens on

@@ -87,6 +87,9 @@ impl Service {
             // These variables are removed, because the user may have set them for another cluster.
             .env_remove("AKLIGHT_PEERS")
             .env_remove("AKLIGHT_LISTEN_PEER")
+            .env_remove("AKLIGHT_KEY")
+            .env_remove("AKLIGHT_KEY_FILE")
+            .env_remove("AKLIGHT_CA")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;

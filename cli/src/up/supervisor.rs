@@ -35,6 +35,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::STAGE_BROKERS;
+use super::access::Access;
 use super::console::Console;
 use super::layout::Layout;
 use super::service::{Death, Service};
@@ -71,6 +72,8 @@ enum Phase {
 pub struct Supervisor {
     services: Vec<Service>,
     layout: Layout,
+    /// The keys of the clients, if the brokers ask for a key or for TLS.
+    access: Option<Access>,
     /// The folder of all data, as it is shown to the user.
     dir: String,
     /// The brokers that died before the cluster was ready.
@@ -89,6 +92,7 @@ impl Supervisor {
     pub fn new(
         services: Vec<Service>,
         layout: Layout,
+        access: Option<Access>,
         dir: &Path,
         clock: SystemClock,
     ) -> anyhow::Result<Self> {
@@ -101,6 +105,7 @@ impl Supervisor {
         Ok(Self {
             services,
             layout,
+            access,
             dir: dir.display().to_string(),
             fallen: BTreeSet::new(),
             clock,
@@ -255,7 +260,10 @@ impl Supervisor {
                 }
                 false
             }
-            Phase::Running => false,
+            Phase::Running => {
+                self.refresh_keys();
+                false
+            }
             Phase::Stopping { stage, deadline_ms } => {
                 if self.services.iter().all(|service| !service.is_running()) {
                     return true;
@@ -274,14 +282,22 @@ impl Supervisor {
 
     /// Asks the brokers whether they are ready. Starts the other processes if a majority of the brokers is ready.
     fn probe(&mut self, now_ms: u64, mut next_word_ms: u64) {
-        let answering =
-            self.layout.brokers.iter().filter(|broker| broker_answers(broker.line)).count();
+        let is_open = self.access.is_none();
+        let answering = self
+            .layout
+            .brokers
+            .iter()
+            .filter(|broker| broker_answers(broker.line, is_open))
+            .count();
         if answering >= self.majority() {
             self.phase = Phase::Running;
             let (page, dir) = (self.layout.page(), std::mem::take(&mut self.dir));
             self.say(&format!("ready. The page: {page}   Data: {dir}"));
             let brokers = self.layout.for_clients();
-            self.say(&format!("in another terminal: aklight top --brokers {brokers}"));
+            let secret = self.access.as_ref().map(|access| format!(" {}", access.secret_flag()));
+            let secret = secret.unwrap_or_default();
+            self.say(&format!("in another terminal: aklight top --brokers {brokers}{secret}"));
+            self.refresh_keys();
             self.services
                 .iter_mut()
                 .filter(|service| service.stage != STAGE_BROKERS)
@@ -293,6 +309,12 @@ impl Supervisor {
             next_word_ms = now_ms + STILL_WAITING_MS;
         }
         self.phase = Phase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_word_ms };
+    }
+
+    fn refresh_keys(&mut self) {
+        for remark in self.access.as_mut().map(Access::refresh).unwrap_or_default() {
+            self.say(&remark);
+        }
     }
 
     /// Sleeps until a process writes or ends, a signal arrives, or something is due.
@@ -318,15 +340,18 @@ impl Supervisor {
     }
 }
 
-/// Whether a broker answers a PING at this address.
-fn broker_answers(broker: SocketAddr) -> bool {
+/// Whether a broker answers at this address. A closed broker would refuse a PING and record that in its audit log, so
+/// it is sent QUIT, which needs no key. A broker that accepts only TLS answers with an error.
+fn broker_answers(broker: SocketAddr, is_open: bool) -> bool {
+    let (question, answers): (&str, &[&str]) =
+        if is_open { ("PING|up\n", &["PONG|up\n"]) } else { ("QUIT\n", &["BYE\n", "ERR|"]) };
     let ask = || -> std::io::Result<bool> {
         let mut stream = TcpStream::connect_timeout(&broker, PROBE_TIMEOUT)?;
         stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
-        stream.write_all(b"PING|up\n")?;
-        let mut answer = [0_u8; b"PONG|up\n".len()];
+        stream.write_all(question.as_bytes())?;
+        let mut answer = vec![0_u8; answers[0].len()];
         stream.read_exact(&mut answer)?;
-        Ok(&answer == b"PONG|up\n")
+        Ok(answers.iter().any(|known| answer == known.as_bytes()))
     };
     ask().unwrap_or(false)
 }

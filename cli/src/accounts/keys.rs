@@ -1,0 +1,86 @@
+//! `aklight keys`: manages the keys with which programs log in.
+//!
+//! A key's secret is derived and stored nowhere, so `show` can print it at any time.
+
+use std::process::ExitCode;
+
+use aklight_auth::AccountKind::Key;
+use anyhow::Context;
+use clap::{ArgGroup, Args, Subcommand};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, all_of, list, remove, set};
+use crate::connect::block_on;
+use crate::output::printable;
+
+const EXAMPLES: &str = "\
+Examples:
+  (umask 077; aklight keys add web1 --role producer > web1.key)
+  aklight keys add shop --right 'write metrics/shop/#' --requests-per-second 100
+  aklight keys add prometheus --role viewer
+  aklight keys renew web1 > web1.key
+
+A program presents its key with --key-file, as `Authorization: Bearer ID.SECRET`, or as
+`AUTH|ID.SECRET`.";
+
+/// The arguments of `aklight keys`. Without a subcommand, it lists the keys.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+pub struct KeysArgs {
+    #[command(subcommand)]
+    what: Option<What>,
+    #[command(flatten)]
+    list: CommonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum What {
+    /// List the keys, without their secrets
+    List(CommonArgs),
+    /// Create a key, and print it as ID.SECRET
+    Add(AddArgs),
+    /// Print a key as ID.SECRET
+    Show(NameArgs),
+    /// Replace all rights of a key, or change some of its limits
+    Set(SetArgs),
+    /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
+    Renew(NameArgs),
+    /// Delete a key, and close its connections
+    Remove(NameArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right"]))]
+struct AddArgs {
+    #[command(flatten)]
+    key: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+/// Runs the subcommand.
+pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match &args.what {
+            None => list(Key, &args.list).await,
+            Some(What::List(args)) => list(Key, args).await,
+            Some(What::Add(AddArgs { key, grants })) => {
+                let mut fields = grants.fields(Map::new());
+                fields["id"] = key.name.clone().into();
+                let http = key.common.http()?;
+                print(key, &http.order(Method::POST, &all_of(Key), Some(&fields)).await?)
+            }
+            Some(What::Show(key)) => print(key, &key.common.http()?.get(&key.path(Key)).await?),
+            Some(What::Set(args)) => set(Key, args).await,
+            Some(What::Renew(key)) => print(key, &key.patch(Key, &json!({ "renew": true })).await?),
+            Some(What::Remove(key)) => remove(Key, key).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(args: &NameArgs, account: &Value) -> anyhow::Result<()> {
+    let key = account["key"].as_str().context("the broker's answer holds no key")?;
+    args.common.print(account, &printable(key.as_bytes()))
+}

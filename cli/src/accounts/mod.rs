@@ -1,0 +1,201 @@
+//! `aklight users` and `aklight keys`: manage the accounts of a cluster, over HTTP.
+//!
+//! Users ([`users`]) and keys ([`keys`]) have the same rights and limits. This module holds what both commands share.
+//! The broker decides what is allowed, so nothing here checks a right.
+//!
+//! A key or a link is the only thing that a command prints on standard output, so that it can be redirected into a
+//! file. Remarks go to standard error.
+
+pub mod keys;
+mod password;
+pub mod users;
+
+use aklight_auth::{AccountKind, Grant};
+use anyhow::Context;
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use crate::http::{Http, HttpArgs};
+use crate::output::{Format, Output, OutputArgs, printable};
+
+/// The flags of every subcommand.
+#[derive(Debug, Args)]
+struct CommonArgs {
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The arguments of a subcommand that needs only the name of an account.
+#[derive(Debug, Args)]
+struct NameArgs {
+    /// The name of the user, or the id of the key
+    #[arg(value_parser = name)]
+    name: String,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// The flags that set rights and limits.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Rights and limits")]
+struct GrantArgs {
+    /// A role; may be repeated
+    #[arg(long, value_parser = ["admin", "viewer", "producer", "consumer"])]
+    role: Vec<String>,
+    /// A right; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or producer
+    /// or consumer and the ids that may be used ('producer web-*')
+    #[arg(long, value_parser = right)]
+    right: Vec<String>,
+    /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<u32>,
+    /// The maximum number of bytes that the account sends in a second, at each broker; 0 for no limit
+    #[arg(long, value_name = "BYTES")]
+    bytes_per_second: Option<u32>,
+    /// The maximum number of connections to each broker; 0 for no limit
+    #[arg(long, value_name = "N")]
+    connections: Option<u32>,
+}
+
+/// The arguments of `users set` and `keys set`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true)
+    .args(["role", "right", "requests_per_second", "bytes_per_second", "connections"]))]
+struct SetArgs {
+    #[command(flatten)]
+    account: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+/// Parses a name. The broker checks the details. This check only makes sure that the name is one segment of a path.
+pub fn name(text: &str) -> Result<String, String> {
+    let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+    is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
+        "a name begins with a letter or digit, and has only letters, digits and the signs . _ - @".to_owned()
+    })
+}
+
+fn right(text: &str) -> Result<String, String> {
+    text.parse::<Grant>().map(|grant| grant.to_string()).map_err(|error| error.to_string())
+}
+
+impl GrantArgs {
+    /// Returns the fields of a request that these flags set. `limits` are the account's limits so far. They are sent
+    /// again, because a request replaces all limits.
+    fn fields(&self, mut limits: Map<String, Value>) -> Value {
+        for (name, limit) in [
+            ("requests_per_second", self.requests_per_second),
+            ("bytes_per_second", self.bytes_per_second),
+            ("connections", self.connections),
+        ] {
+            match limit {
+                Some(0) => drop(limits.remove(name)),
+                Some(limit) => drop(limits.insert(name.to_owned(), limit.into())),
+                None => {}
+            }
+        }
+        let mut fields = json!({ "limits": limits });
+        if !self.role.is_empty() || !self.right.is_empty() {
+            fields["rights"] = [&self.role[..], &self.right].concat().into();
+        }
+        fields
+    }
+}
+
+/// Returns the path of all accounts of a kind.
+fn all_of(kind: AccountKind) -> String {
+    format!("/auth/{}s", kind.name())
+}
+
+impl NameArgs {
+    fn path(&self, kind: AccountKind) -> String {
+        format!("{}/{}", all_of(kind), self.name)
+    }
+
+    /// Changes the account, and returns it.
+    async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
+        self.common.http()?.order(Method::PATCH, &self.path(kind), Some(fields)).await
+    }
+}
+
+impl CommonArgs {
+    fn http(&self) -> anyhow::Result<Http> {
+        self.http.any()
+    }
+
+    /// Prints the answer of a broker as JSON, or else `line`.
+    fn print(&self, answer: &Value, line: &str) -> anyhow::Result<()> {
+        let mut output = Output::new(&self.output);
+        match output.format() {
+            Format::Json => Ok(output.line(&format!("{answer:#}"))?),
+            Format::Table => Ok(output.line(line)?),
+        }
+    }
+
+    /// Prints accounts as a table, or else `answer` as JSON.
+    fn table(&self, kind: AccountKind, accounts: &[Value], answer: &Value) -> anyhow::Result<()> {
+        let header: &[&str] = match kind {
+            AccountKind::User => &["NAME", "RIGHTS", "LIMITS", "PASSWORD"],
+            AccountKind::Key => &["ID", "RIGHTS", "LIMITS"],
+        };
+        let row = |account: &Value| {
+            let limits = account["limits"].as_object().into_iter().flatten();
+            let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
+            let password = if account["has_password"] == true { "yes" } else { "no" };
+            let cells =
+                [text(&account["name"]), rights(account), joined(limits), password.to_owned()];
+            cells[..header.len()].to_vec()
+        };
+        let rows: Vec<_> = accounts.iter().map(row).collect();
+        Ok(Output::new(&self.output).table(header, &rows, answer)?)
+    }
+}
+
+async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
+    let accounts = args.http()?.get(&all_of(kind)).await?;
+    args.table(kind, items(&accounts), &accounts)
+}
+
+async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
+    // The list is read instead of the one account, because the answer for one key includes its secret.
+    let all = account.common.http()?.get(&all_of(kind)).await?;
+    let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
+        format!(
+            "there is no {0} {1} that you may change: see `aklight {0}s`",
+            kind.name(),
+            account.name
+        )
+    })?;
+    let fields = grants.fields(old["limits"].as_object().cloned().unwrap_or_default());
+    let changed = account.patch(kind, &fields).await?;
+    account.common.table(kind, std::slice::from_ref(&changed), &changed)
+}
+
+async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
+    let answer = args.common.http()?.order(Method::DELETE, &args.path(kind), None).await?;
+    args.common.print(&answer, &format!("The {} {} is removed.", kind.name(), args.name))
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> String {
+    printable(value.as_str().unwrap_or_default().as_bytes())
+}
+
+fn rights(account: &Value) -> String {
+    joined(items(&account["rights"]).iter().map(text))
+}
+
+fn joined(parts: impl Iterator<Item = String>) -> String {
+    parts
+        .map(|part| printable(part.as_bytes()))
+        .reduce(|all, part| all + ", " + &part)
+        .unwrap_or_else(|| "-".to_owned())
+}

@@ -1,0 +1,172 @@
+//! `aklight users`: manages the people who may log in, and their sessions. A session is the login of one browser.
+
+use std::process::ExitCode;
+
+use aklight_auth::AccountKind::User;
+use aklight_auth::ROOT;
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use super::{
+    CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, name, password, remove, rights, set,
+    text,
+};
+use crate::connect::block_on;
+use crate::login_link::{self, PageArgs};
+use crate::output::Output;
+use crate::stored::zoned;
+
+const SESSIONS: &str = "/auth/sessions";
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight users add ada --role admin               prints a login link for her
+  aklight users add bob --with-password            asks for his password
+  aklight users set bob --right 'read metrics/docker/web1/#'
+  aklight users password bob < password.txt
+  aklight users logout bob";
+
+/// The arguments of `aklight users`. Without a subcommand, it lists the users.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+pub struct UsersArgs {
+    #[command(subcommand)]
+    what: Option<What>,
+    #[command(flatten)]
+    list: CommonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum What {
+    /// List the users
+    List(CommonArgs),
+    /// Create a user, by default a viewer, and print a login link unless the user gets a password
+    Add(AddArgs),
+    /// Replace all rights of a user, or change some of the limits
+    Set(SetArgs),
+    /// Set a user's password, from the terminal or the first line of standard input; this ends the user's sessions
+    Password(NameArgs),
+    /// Delete a user, and end the user's sessions
+    Remove(NameArgs),
+    /// List the browsers that are logged in
+    Sessions(CommonArgs),
+    /// End all sessions of a user, or one session
+    Logout(LogoutArgs),
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    /// Read a password from the terminal, or from the first line of standard input
+    #[arg(long)]
+    with_password: bool,
+    #[command(flatten)]
+    page: PageArgs,
+    #[command(flatten)]
+    user: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+#[derive(Debug, Args)]
+struct LogoutArgs {
+    /// The user; except for root, the user's tokens and unused links become invalid too
+    #[arg(value_parser = name, required_unless_present = "session")]
+    name: Option<String>,
+    /// The id of one session, as `aklight users sessions` shows it
+    #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = session)]
+    session: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+fn session(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or("an id has only letters, digits and the signs _ -")
+}
+
+/// Runs the subcommand.
+pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match &args.what {
+            None => list(User, &args.list).await,
+            Some(What::List(args)) => list(User, args).await,
+            Some(What::Add(args)) => add(args).await,
+            Some(What::Set(args)) => set(User, args).await,
+            Some(What::Password(user)) => {
+                let fields = json!({ "password": password::read(&user.name)? });
+                let changed = user.patch(User, &fields).await?;
+                user.common.print(&changed, &format!("The password of {} is set.", user.name))
+            }
+            Some(What::Remove(user)) => remove(User, user).await,
+            Some(What::Sessions(args)) => sessions(args).await,
+            Some(What::Logout(args)) => logout(args).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn add(AddArgs { with_password, page, user, grants }: &AddArgs) -> anyhow::Result<()> {
+    let NameArgs { name, common } = user;
+    let mut fields = grants.fields(Map::new());
+    fields["username"] = name.clone().into();
+    if *with_password {
+        fields["password"] = password::read(name)?.into();
+    }
+    let http = common.http()?;
+    let mut account = http.order(Method::POST, "/auth/register", Some(&fields)).await?;
+    let added = format!("The user {name} is added, with the rights: {}.", rights(&account));
+    if *with_password {
+        return common.print(&account, &added);
+    }
+    anstream::eprintln!("{added}");
+    let link = login_link::from_broker(&http, name, page).await?;
+    anstream::eprintln!(
+        "{} `aklight login-link --user {name}` prints another one.",
+        login_link::TERMS
+    );
+    account["link"] = link.clone().into();
+    common.print(&account, &link)
+}
+
+async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
+    let sessions = args.http()?.get(SESSIONS).await?;
+    let time = |seconds: &Value| {
+        let time = seconds.as_u64().and_then(|seconds| zoned(seconds.saturating_mul(1000)));
+        time.map(|time| time.strftime("%F %T").to_string()).unwrap_or_default()
+    };
+    let row = |session: &Value| {
+        let texts = ["id", "name", "from"].map(|field| text(&session[field]));
+        [&texts[..], &["since", "until"].map(|field| time(&session[field]))].concat()
+    };
+    let rows: Vec<_> = items(&sessions).iter().map(row).collect();
+    let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
+    Ok(Output::new(&args.output).table(&header, &rows, &sessions)?)
+}
+
+async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
+    let mut http = common.http()?;
+    let mut ids: Vec<_> = session.iter().cloned().collect();
+    match name.as_deref() {
+        // The account `root` cannot be changed, so its sessions are ended one by one.
+        Some(ROOT) => {
+            let all = http.get(SESSIONS).await?;
+            let own = items(&all).iter().filter(|session| session["name"] == ROOT);
+            ids.extend(own.map(|session| text(&session["id"])));
+            anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
+        }
+        Some(name) => {
+            let (path, fields) = (format!("/auth/users/{name}"), json!({ "renew": true }));
+            http.order(Method::PATCH, &path, Some(&fields)).await?;
+        }
+        None => {}
+    }
+    for id in ids {
+        http.order(Method::DELETE, &format!("{SESSIONS}/{id}"), None).await?;
+    }
+    let done = match name {
+        Some(name) => format!("All sessions of {name} are ended."),
+        None => "The session is ended.".to_owned(),
+    };
+    common.print(&json!({ "done": done }), &done)
+}

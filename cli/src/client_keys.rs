@@ -1,0 +1,115 @@
+//! Writes the files with which AKLight's own producers and consumers log in. `aklight serve` and the service `keys` of
+//! docker-compose.yml use this module.
+//!
+//! ```text
+//! DIR/producer/producer.key   the built-in key `producer`, for --key-file
+//! DIR/producer/ca.pem         the cluster's certificate authorities, for --ca
+//! DIR/producer/derived.crc    the checksum of the key that this module wrote last
+//! DIR/consumer/…              the same for the key `consumer`
+//! ```
+//!
+//! Each kind of client has its own folder, so that a container can be given one key without the other.
+//!
+//! The secret alone gives only the first generation of a key. After `aklight keys renew`, that generation is invalid,
+//! and the administrator writes the new key into the file. So a key that this module has not derived is never replaced.
+
+use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, Secrets};
+use aklight_common::atomic_file::sync_folder;
+use anyhow::Context;
+
+/// The mode of a new file, before the umask. The group may read it, because a producer that opens an engine's socket
+/// runs as root without capabilities, in the group of the file's owner.
+const FILE_MODE: u32 = 0o640;
+
+/// The mode of a new folder. An existing folder, such as a volume, keeps its mode.
+const FOLDER_MODE: u32 = 0o700;
+
+/// A folder with the keys of clients.
+#[derive(Debug, Clone)]
+pub struct ClientKeys(pub PathBuf);
+
+impl ClientKeys {
+    /// Returns the file of a built-in key.
+    pub fn key_file(&self, id: &str) -> PathBuf {
+        self.0.join(id).join(format!("{id}.key"))
+    }
+
+    /// Returns the file of certificate authorities beside a built-in key.
+    pub fn ca_file(&self, id: &str) -> PathBuf {
+        self.0.join(id).join("ca.pem")
+    }
+
+    /// Writes the files that are missing or out of date. Returns a remark for each key that was left as it is.
+    pub fn write(&self, secrets: &Secrets) -> anyhow::Result<Vec<String>> {
+        let mut remarks = Vec::new();
+        for id in [PRODUCER_KEY, CONSUMER_KEY] {
+            let unwritable = || format!("{} cannot be written", self.0.join(id).display());
+            if !self.write_one(id, secrets).with_context(unwritable)? {
+                remarks.push(format!(
+                    "{} is kept, because somebody else wrote it. If it is refused, write the output of \
+                     `aklight keys show {id}` into it",
+                    self.key_file(id).display()
+                ));
+            }
+        }
+        Ok(remarks)
+    }
+
+    /// Returns false if the key's file holds a key that this module has not derived.
+    fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
+        DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(self.0.join(id))?;
+        update(&self.ca_file(id), &secrets.authorities_pem())?;
+        let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
+        let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
+        let (old, new) = (read(&file)?, secrets.key(id, 0));
+        // The file equals `new` without a matching checksum after a crash between the two writes below.
+        let is_ours = ["", &new].contains(&old.trim()) || checksum(&old) == read(&checksum_file)?;
+        if is_ours {
+            update(&file, &format!("{new}\n"))?;
+            update(&checksum_file, &checksum(&new))?;
+        }
+        Ok(is_ours)
+    }
+}
+
+/// Returns the text of a file, or an empty text if the file does not exist.
+fn read(path: &Path) -> io::Result<String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => read,
+    }
+}
+
+fn update(path: &Path, text: &str) -> io::Result<()> {
+    if read(path)? == text { Ok(()) } else { replace(path, text) }
+}
+
+/// Replaces a secret file atomically and durably. The file keeps its owner and its mode, because root may replace it
+/// for a service that runs as another user. If `path` is a symbolic link, its target is replaced.
+pub fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let old = fs::metadata(&path).ok();
+    let beside = path.with_added_extension(format!("{:x}.new", rand::random::<u64>()));
+    let written = create(&beside, text, old.as_ref()).and_then(|()| fs::rename(&beside, &path));
+    if written.is_err() {
+        // The first error is reported, so a failure to remove the unfinished file is ignored.
+        let _ = fs::remove_file(&beside);
+    }
+    written.and_then(|()| sync_folder(&path))
+}
+
+fn create(path: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
+    let mode = if like.is_some() { 0o600 } else { FILE_MODE };
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    if let Some(old) = like {
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+    }
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}

@@ -1,0 +1,68 @@
+//! Gives the producers and the consumer of `aklight up` and `aklight serve` their keys, if the brokers ask for them.
+//!
+//! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeys`]). A command line names
+//! only the files, because every user of the machine can read it. The files follow each change of the secret, so the
+//! secret can be replaced while the processes run.
+
+use std::path::{Path, PathBuf};
+
+use aklight_auth::Secrets;
+use anyhow::Context;
+
+use super::text;
+use crate::client_keys::ClientKeys;
+
+/// The files of the secret and of the keys.
+pub struct Access {
+    secret_file: PathBuf,
+    keys: ClientKeys,
+    /// The secrets from which the keys were last derived.
+    written: Option<Secrets>,
+    /// The last failure, so that it is reported only once.
+    trouble: Option<String>,
+}
+
+impl Access {
+    /// Describes the files. `dir` is the folder of all data. Nothing is read or written yet.
+    pub fn new(secret_file: PathBuf, dir: &Path) -> Self {
+        Self { secret_file, keys: ClientKeys(dir.join("keys")), written: None, trouble: None }
+    }
+
+    /// Returns the flag with which a broker or a command finds the secret.
+    pub fn secret_flag(&self) -> String {
+        format!("--cluster-secret-file={}", text(&self.secret_file))
+    }
+
+    /// Returns the flags with which a client logs in with a built-in key.
+    pub fn client_flags(&self, id: &str) -> [String; 2] {
+        let (key, ca) = (self.keys.key_file(id), self.keys.ca_file(id));
+        [format!("--key-file={}", text(&key)), format!("--ca={}", text(&ca))]
+    }
+
+    /// Writes the keys if the secret has changed since the last call. Returns what the user should be told.
+    pub fn refresh(&mut self) -> Vec<String> {
+        match self.write() {
+            Ok(remarks) => {
+                self.trouble = None;
+                remarks
+            }
+            Err(error) => {
+                let trouble =
+                    format!("the keys of the producer and the consumer are not written: {error:#}");
+                let is_new = self.trouble.replace(trouble.clone()).is_none_or(|old| old != trouble);
+                is_new.then_some(trouble).into_iter().collect()
+            }
+        }
+    }
+
+    fn write(&mut self) -> anyhow::Result<Vec<String>> {
+        let missing = || format!("{} does not exist", self.secret_file.display());
+        let secrets = Secrets::read(&self.secret_file)?.with_context(missing)?;
+        if self.written.as_ref() == Some(&secrets) {
+            return Ok(Vec::new());
+        }
+        let remarks = self.keys.write(&secrets)?;
+        self.written = Some(secrets);
+        Ok(remarks)
+    }
+}

@@ -1,0 +1,314 @@
+//! Tests of `aklight users`, `keys`, `login-link` and `secret`, and of `serve` and `up` with closed brokers.
+
+mod support;
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use support::{Running, aklight, children, free_port, free_ports, run, stdout_of, wait_until};
+use tempfile::TempDir;
+
+/// `aklight serve` on a folder and ports of its own.
+struct Machine {
+    serve: Running,
+    dir: TempDir,
+    port: u16,
+}
+
+impl Machine {
+    /// Starts `aklight serve`, and waits until its consumer has got a sample of its producer.
+    fn start(host: &str, more: &[&str]) -> Self {
+        let (dir, port) = (tempfile::tempdir().expect("a folder"), free_port());
+        let (line, http) =
+            (format!("--listen={host}:{port}"), format!("--listen-http={host}:{}", port + 70));
+        let mut command = aklight(&[&["serve", &line, &http], more].concat());
+        command.env("AKLIGHT_DIR", dir.path()).env("AKLIGHT_DOCKER", "off");
+        command.env("AKLIGHT_SAMPLES", "true");
+        let mut serve = Running::start(command);
+        serve.wait_for(&["consumer | ", "metrics/docker/", "/cpu "]);
+        Self { serve, dir, port }
+    }
+
+    /// Returns a command with the environment of the service, and without a flag for the login.
+    fn command(&self, line: &[&str]) -> Command {
+        let mut command = aklight(line);
+        command.env("AKLIGHT_DIR", self.dir.path());
+        command.env("AKLIGHT_BROKERS", format!("127.0.0.1:{}", self.port));
+        command
+    }
+
+    fn says(&self, line: &[&str]) -> String {
+        said(&self.command(line).output().expect("ran"))
+    }
+
+    fn json(&self, line: &[&str]) -> Value {
+        serde_json::from_str(&self.says(&[line, &["--output=json"]].concat())).expect("JSON")
+    }
+
+    /// Runs a command that reads a password.
+    fn with_input(&self, line: &[&str], input: &str) -> String {
+        let mut command = self.command(line);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("started");
+        child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("written");
+        said(&child.wait_with_output().expect("ended"))
+    }
+
+    fn may_write(&self, key: &str, topic: &str) -> bool {
+        let mut command = self.command(&["produce", topic, "k", "1"]);
+        command.env("AKLIGHT_KEY", key).output().expect("ran").status.success()
+    }
+
+    /// Sends a POST request without a credential, and returns the status.
+    fn post(&self, path: &str, body: &Value) -> u16 {
+        let (body, mut answer) = (body.to_string(), String::new());
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port + 70)).expect("connected");
+        let head = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
+        let request = format!(
+            "POST {path} HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(request.as_bytes()).expect("sent");
+        stream.read_to_string(&mut answer).expect("answered");
+        answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+    }
+
+    fn follow(&self, link: &str) -> u16 {
+        self.post("/auth/link", &json!({ "token": link.split_once("/#login=").expect("a link").1 }))
+    }
+
+    fn log_in(&self, name: &str, password: &str) -> u16 {
+        self.post("/auth/login", &json!({ "username": name, "password": password }))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+}
+
+fn said(output: &Output) -> String {
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).expect("a file").trim_end().to_owned()
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).expect("a file").permissions().mode() & 0o777
+}
+
+/// Returns the words of the command that a step of a rotation names as the next one.
+fn next_step(said: &str) -> Vec<&str> {
+    said.split_once("Run: aklight ").expect("a next step").1.split_whitespace().collect()
+}
+
+#[test]
+fn a_service_that_others_can_reach_is_closed_and_says_how_to_log_in() {
+    let mut machine = Machine::start("0.0.0.0", &["--public-url=http://mon.lan:8080"]);
+    assert!(!run(&["topics", &format!("--brokers=127.0.0.1:{}", machine.port)]).status.success());
+    assert!(machine.says(&["topics"]).contains("/cpu"));
+
+    let printed =
+        machine.serve.seen.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
+    let printed = printed.expect("a link");
+    assert_eq!((machine.follow(printed), machine.follow(printed)), (200, 401));
+    let asked = machine.says(&["login-link", "--wait"]);
+    assert!(
+        asked.starts_with("http://mon.lan:8080/#login=") && machine.follow(&asked) == 200,
+        "{asked}"
+    );
+
+    let key = read(&machine.file("keys/producer/producer.key"));
+    assert_eq!(key, machine.says(&["keys", "show", "producer"]));
+    assert_eq!(mode(&machine.file("keys/producer/producer.key")), 0o600);
+    let family = children(machine.serve.child.id());
+    assert!(!format!("{family:?} {:?}", machine.serve.seen).contains(&key), "{family:?}");
+
+    let secret_file = machine.file("data/cluster.secret");
+    let (secret, backup) = (read(&secret_file), machine.file("backup.tar.gz"));
+    let backup = backup.to_str().expect("text");
+    machine.says(&["backup", backup]);
+    let mut content = Vec::new();
+    let mut unpacked = flate2::read::GzDecoder::new(fs::File::open(backup).expect("a backup"));
+    unpacked.read_to_end(&mut content).expect("unpacked");
+    let content = String::from_utf8_lossy(&content);
+    assert!(
+        content.contains("broker.json") && !content.contains(&secret) && !content.contains(&key)
+    );
+
+    machine.serve.signal(Signal::SIGTERM);
+    assert_eq!(machine.serve.wait().code(), Some(0));
+    assert!(!machine.says(&["restore", "--replace", backup]).contains("cluster.secret"));
+    assert_eq!(read(&secret_file), secret);
+    let elsewhere = format!("--dir={}", machine.file("elsewhere").display());
+    assert!(machine.says(&["restore", backup, &elsewhere]).contains("holds no cluster.secret"));
+
+    let flag = format!("--cluster-secret-file={}", secret_file.display());
+    let offline = machine.says(&["login-link", &flag, "--public-url=https://a.example/"]);
+    assert!(offline.starts_with("https://a.example/#login="), "{offline}");
+}
+
+#[test]
+fn keys_are_added_changed_renewed_and_removed() {
+    let machine = Machine::start("127.0.0.1", &["--closed"]);
+    let key = machine.says(&["keys", "add", "shop", "--right=write shop/#", "--connections=5"]);
+    assert!(key.starts_with("shop.") && key == machine.says(&["keys", "show", "shop"]), "{key}");
+    assert!(machine.may_write(&key, "shop/a") && !machine.may_write(&key, "other/a"));
+    let listed = machine.says(&["keys"]);
+    assert!(
+        listed.contains("write shop/#")
+            && listed.contains("5 connections")
+            && !listed.contains(&key)
+    );
+
+    let changed = machine.json(&["keys", "set", "shop", "--requests-per-second=100"]);
+    assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
+    assert_eq!(changed["rights"], json!(["write shop/#"]));
+    let changed =
+        machine.json(&["keys", "set", "shop", "--right=write other/#", "--connections=0"]);
+    assert_eq!(changed["limits"], json!({ "requests_per_second": 100 }));
+    assert!(!machine.may_write(&key, "shop/a") && machine.may_write(&key, "other/a"));
+
+    let renewed = machine.says(&["keys", "renew", "shop"]);
+    assert!(!machine.may_write(&key, "other/a") && machine.may_write(&renewed, "other/a"));
+    machine.says(&["keys", "remove", "shop"]);
+    assert!(!machine.may_write(&renewed, "other/a"));
+
+    for wrong in
+        [&["add", "a"][..], &["add", "a", "--right=eat x"], &["set", "a"], &["show", "../users"]]
+    {
+        assert_eq!(run(&[&["keys"], wrong].concat()).status.code(), Some(2), "{wrong:?}");
+    }
+}
+
+#[test]
+fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
+    let machine = Machine::start("127.0.0.1", &["--closed"]);
+    let link = machine.says(&["users", "add", "Ada", "--role=admin"]);
+    // The command has used TLS, but a browser does not trust the cluster's own certificate.
+    assert!(link.starts_with(&format!("http://127.0.0.1:{}/#", machine.port + 70)), "{link}");
+    assert_eq!(machine.follow(&link), 200);
+    assert_eq!(machine.follow(&machine.says(&["login-link", "--user=ada"])), 200);
+    assert_eq!(machine.follow(&machine.says(&["login-link"])), 200);
+
+    let sessions = || machine.json(&["users", "sessions"]).as_array().expect("a list").clone();
+    let of_ada =
+        sessions().into_iter().find(|session| session["name"] == "ada").expect("a session");
+    machine.says(&["users", "logout", "--session", of_ada["id"].as_str().expect("an id")]);
+    assert_eq!(sessions().len(), 2);
+    machine.says(&["users", "logout", "ada"]);
+    assert!(machine.says(&["users", "sessions"]).contains(" root "));
+    machine.says(&["users", "logout", "root"]);
+    assert!(sessions().is_empty());
+
+    machine.with_input(&["users", "add", "bob", "--with-password"], "first password\n");
+    assert_eq!(machine.log_in("bob", "first password"), 200);
+    machine.with_input(&["users", "password", "bob"], "second password");
+    assert_eq!(machine.log_in("bob", "first password"), 401);
+    assert_eq!(machine.log_in("bob", "second password"), 200);
+    assert_eq!(machine.json(&["users", "list"])[1]["rights"], json!(["viewer"]));
+    machine.says(&["users", "remove", "bob"]);
+    assert_eq!(machine.log_in("bob", "second password"), 401);
+}
+
+#[test]
+fn the_secret_of_a_service_is_replaced_while_it_runs() {
+    let mut machine = Machine::start("127.0.0.1", &["--closed", "--tls=required"]);
+    let (key_file, ca_file) =
+        (machine.file("keys/producer/producer.key"), machine.file("keys/producer/ca.pem"));
+    let old_key = read(&key_file);
+    let added = machine.says(&["secret", "add"]);
+    wait_until("both certificates are written", || read(&ca_file).matches("BEGIN").count() == 2);
+    let used = machine.says(&next_step(&added));
+    wait_until("the new key is written", || read(&key_file) != old_key);
+    machine.says(&next_step(&used));
+    wait_until("the old key is refused", || {
+        let mut topics = machine.command(&["produce", "metrics/a", "k", "1"]);
+        topics.env("AKLIGHT_KEY", &old_key).env("AKLIGHT_CA", &ca_file);
+        String::from_utf8_lossy(&topics.output().expect("ran").stderr).contains("unauthorized")
+    });
+    // The producer and the consumer have lost their connections, because these were made with the old keys.
+    machine.says(&["produce", "metrics/docker/marker/cpu", "k", r#"{"value":1}"#]);
+    machine.serve.wait_for(&["consumer | ", "metrics/docker/marker/cpu"]);
+    for _ in 0..2 {
+        machine.serve.wait_for(&["consumer | ", "/memory "]);
+    }
+}
+
+#[test]
+fn a_step_of_a_rotation_that_is_repeated_or_left_out_loses_no_secret() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("cluster.secret");
+    let (name, flag) =
+        (file.to_str().expect("text"), format!("--cluster-secret-file={}", file.display()));
+    let fails = |line: &[&str]| run(line).status.code() == Some(1);
+    stdout_of(&["secret", "new", name]);
+    let (old, root) = (read(&file), stdout_of(&["secret", "root-key", &flag]));
+    assert!(fails(&["secret", "new", name]) && root.starts_with("root."));
+
+    let added = stdout_of(&["secret", "add", &flag]);
+    assert!(fails(&["secret", "add", &flag]));
+    let new = read(&file).strip_prefix(&format!("{old}\n")).expect("the old one first").to_owned();
+    assert_eq!(stdout_of(&["secret", "ca", &flag]).matches("BEGIN CERTIFICATE").count(), 2);
+    let used = stdout_of(&next_step(&added));
+    assert_eq!(stdout_of(&next_step(&added)), used);
+    assert_eq!(read(&file), format!("{new}\n{old}"));
+    assert!(fails(&["secret", "remove", next_step(&added)[2], &flag]));
+    let removed = stdout_of(&next_step(&used));
+    assert!(fails(&next_step(&used)));
+    assert_eq!((read(&file), mode(&file)), (new.clone(), 0o600));
+    assert!([added, used, removed].iter().all(|said| !said.contains(&old) && !said.contains(&new)));
+    assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+}
+
+#[test]
+fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = |name: &str| dir.path().join(name);
+    let flag = format!("--cluster-secret-file={}", path("secret").display());
+    let write =
+        || stdout_of(&["secret", "client-keys", path("keys").to_str().expect("text"), &flag]);
+    let files = ["producer/producer.key", "consumer/consumer.key", "consumer/ca.pem"];
+    let texts = || files.map(|name| read(&path("keys").join(name)));
+    write();
+    let first = texts();
+    write();
+    assert_eq!((texts(), mode(&path("keys/consumer"))), (first.clone(), 0o700));
+
+    fs::write(path("keys/producer/producer.key"), "producer.renewed\n").expect("written");
+    fs::remove_file(path("secret")).expect("removed");
+    assert!(write().contains("producer.key is kept"));
+    let [producer, consumer, ca] = texts();
+    assert!(producer == "producer.renewed" && consumer != first[1] && ca != first[2]);
+}
+
+#[test]
+fn an_insecure_service_has_no_secret_and_the_doctor_says_so() {
+    let machine = Machine::start("0.0.0.0", &["--insecure"]);
+    assert!(!machine.file("data/cluster.secret").exists() && !machine.file("keys").exists());
+    let output = machine.command(&["doctor"]).output().expect("ran");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(said.contains("runs with --insecure"), "{said}");
+}
+
+#[test]
+fn a_demonstration_can_be_closed() {
+    let (dir, port) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+    let mut command = aklight(&["up", "--closed", "--samples", &format!("--port={port}")]);
+    command.env("AKLIGHT_UP_DIR", dir.path());
+    let mut up = Running::start(command);
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
+    let mut topics = aklight(&["topics", &format!("--brokers=127.0.0.1:{port}")]);
+    assert!(!topics.output().expect("ran").status.success());
+    assert!(
+        said(&topics.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran")).contains("/cpu")
+    );
+}
