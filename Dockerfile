@@ -3,8 +3,8 @@
 #   docker build -t aklight .                        everything for one machine: deploy/single.yml
 #   docker build --target broker -t aklight-broker .
 #
-# Targets: broker, producer, consumer, stress, aklight. All images contain the same program. The file works with the
-# classic builder and with BuildKit.
+# Targets: broker, producer, consumer, stress, command, aklight. All images contain the same program. The file works
+# with the classic builder and with BuildKit.
 
 # ---- dependencies: a layer that does not change with AKLight's own code -------------------
 # The tag must match rust-toolchain.toml (.ci/run compares them). That file is not copied into the image,
@@ -61,13 +61,14 @@ FROM debian:bookworm-slim AS runtime
 # procps: `docker-compose exec producer1 ps aux` shows the producer's four processes.
 # The folders for the spool and the data are writable for their group. A producer that is root, to open an
 # engine's socket, but has none of root's capabilities, can write to them only as a member of the group.
+# It reads its key in the same way.
 RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates procps \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
  && groupadd --gid 10001 aklight \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /app --shell /usr/sbin/nologin aklight \
- && mkdir -p /app/data /app/offsets /app/spool \
- && chown 10001:10001 /app/data /app/offsets /app/spool \
+ && mkdir -p /app/data /app/offsets /app/spool /app/secret /app/keys/producer /app/keys/consumer \
+ && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
  && chmod g+w /app/spool /app/data
 COPY --from=build /src/target/dist/aklight /usr/local/bin/
 COPY docker/health /usr/local/bin/aklight-health
@@ -105,6 +106,11 @@ COPY --from=build /src/target/dist/stress /app/stress
 # The container loads itself for twenty seconds at its start, so that `up stress1` alone triggers the alert. The
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]
+
+# For the services `keys` and `login` of docker-compose.yml. They keep no data and need no health check.
+FROM runtime AS command
+COPY docker/login /usr/local/bin/aklight-login
+ENTRYPOINT ["aklight"]
 
 # A broker, a producer and a consumer in one container, for deploy/single.yml. The last target is the default one.
 FROM runtime AS aklight

@@ -1,17 +1,18 @@
 # AKLight in containers: three brokers, any one of which may fail, two producers, a consumer and, on
 # request, a container that triggers an alert.
 #
-#   docker-compose up --build                          everything but stress1
-#   docker-compose logs -f consumer1                   watch the samples and alerts
+#   docker-compose up --build                          everything but stress1; the last line is a login link
+#   docker-compose exec broker1 aklight login-link     another link; also `users`, `keys`, `topics`, `top`
+#   docker-compose logs -f consumer1                   watch the alerts
+#   AKLIGHT_SAMPLES=true docker-compose up             also log every sample
 #   docker-compose kill broker2                        no record is lost, and the cluster continues
 #   docker-compose --profile stress up -d stress1      a producer in a container of its own, and
 #   docker-compose exec stress1 ./stress cpu 30        load in that container
 #
 # producer1 also measures every container of this machine's engine, including these.
 #
-# The file follows the Compose specification. It works with docker-compose 1.27 or later (tested with
-# 1.29) and with `docker compose`. It has no `version:` on purpose: the first does not need it, and the
-# second warns about it.
+# The file follows the Compose specification. It works with docker-compose 1.29 and with `docker compose`.
+# It has no `version:` on purpose: the first does not need it, and the second warns about it.
 
 # The settings of all containers. None needs a capability or a writable root file system, and only producer1
 # runs as root (the reason is given there). Data that must be kept is in named volumes.
@@ -30,54 +31,109 @@ x-service: &service
 #
 # If the volume broker1-data comes from an installation with a single broker, its records are kept: broker1
 # continues as a cluster of one, and broker2 and broker3 wait until they are added. Add each of them once:
-#   curl -H 'Content-Type: application/json' -d '{"id":2,"peer":"broker2:7090"}' localhost:7070/cluster/add
-#   curl -H 'Content-Type: application/json' -d '{"id":3,"peer":"broker3:7090"}' localhost:7070/cluster/add
+#   docker-compose exec broker1 aklight cluster add 2@broker2:7090
+#   docker-compose exec broker1 aklight cluster add 3@broker3:7090
 x-broker: &broker
   <<: *service
   build: { context: ., target: broker }
+  # A broker with peers does not start without the secret. If an engine ignores this condition, `restart` tries again.
+  depends_on: { keys: { condition: service_completed_successfully } }
 
 x-broker-environment: &broker-environment
   AKLIGHT_PEERS: "1@broker1:7090,2@broker2:7090,3@broker3:7090"
+  # Commands that run in a broker's container read this variable too, and log in as root.
+  AKLIGHT_CLUSTER_SECRET_FILE: &secret /app/secret/cluster.secret
   # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"
 
 # Every broker accepts all requests. Clients know all brokers, and connect to the next one if theirs fails.
 x-brokers: &brokers "broker1:7000,broker2:7000,broker3:7000"
 
-# Clients connect by themselves as soon as a broker is up, and reconnect after a failure. So `depends_on`
+# Clients wait for their key, connect as soon as a broker is up, and reconnect after a failure. So `depends_on`
 # only avoids error messages in the first minute of the logs.
 x-producer: &producer
   <<: *service
   build: { context: ., target: producer }
   depends_on: [broker1, broker2, broker3]
 
+# With AKLIGHT_CA, a client uses TLS and accepts only the brokers of this cluster.
+x-producer-environment: &producer-environment
+  AKLIGHT_BROKERS: *brokers
+  AKLIGHT_KEY_FILE: /app/keys/producer/producer.key
+  AKLIGHT_CA: /app/keys/producer/ca.pem
+
+# The two services that run a command and have no further work.
+x-command: &command
+  <<: *service
+  build: { context: ., target: command }
+  restart: "no"
+  # producer1 does not watch them, so the page does not list them.
+  labels: { aklight.enable: "false" }
+
 services:
-  # Only this machine can connect to the published ports, because there is no login yet, and ports that an
-  # engine publishes bypass the host's firewall. For producers on other machines, replace 127.0.0.1 by this
-  # machine's address in a network that you trust.
+  # Runs at each `up`, and ends. It creates the cluster's secret if there is none, and derives the clients' keys from
+  # it. Producers and the consumer have separate volumes, so neither can read the other's key or the secret.
+  # docs/cluster.md says how to replace a key or the secret.
+  keys:
+    <<: *command
+    entrypoint: [aklight, secret]
+    command: [client-keys, /app/keys]
+    network_mode: none
+    environment: { AKLIGHT_CLUSTER_SECRET_FILE: *secret }
+    volumes:
+      - "cluster-secret:/app/secret"
+      - "producer-key:/app/keys/producer"
+      - "consumer-key:/app/keys/consumer"
+
+  # Prints a login link when the cluster is ready. The link works once, within an hour.
+  login:
+    <<: *command
+    entrypoint: [aklight-login]
+    depends_on: [producer1, producer2, consumer1]
+    environment:
+      AKLIGHT_BROKERS: *brokers
+      AKLIGHT_CLUSTER_SECRET_FILE: *secret
+      AKLIGHT_PUBLIC_URL: &page "http://localhost:${BROKER1_HTTP_PORT:-7070}"
+    volumes: ["cluster-secret:/app/secret:ro"]
+
+  # Every client needs a key or a login. The ports are published to this machine only all the same, because ports
+  # that an engine publishes bypass the host's firewall. For other machines, replace 127.0.0.1 by this machine's
+  # address, and also `localhost` in AKLIGHT_PUBLIC_URL, which is the address in login links.
   broker1:
     <<: *broker
-    environment: { <<: *broker-environment, AKLIGHT_NODE_ID: 1, AKLIGHT_ADVERTISE: broker1 }
+    environment:
+      <<: *broker-environment
+      AKLIGHT_NODE_ID: 1
+      AKLIGHT_ADVERTISE: broker1
+      AKLIGHT_PUBLIC_URL: *page
     ports:
       - "127.0.0.1:${BROKER1_PORT:-7000}:7000" # the line protocol: nc localhost 7000
       - "127.0.0.1:${BROKER1_HTTP_PORT:-7070}:7070" # the page, /metrics, /cluster
-    volumes: ["broker1-data:/app/data"]
+    volumes: ["broker1-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   broker2:
     <<: *broker
-    environment: { <<: *broker-environment, AKLIGHT_NODE_ID: 2, AKLIGHT_ADVERTISE: broker2 }
+    environment:
+      <<: *broker-environment
+      AKLIGHT_NODE_ID: 2
+      AKLIGHT_ADVERTISE: broker2
+      AKLIGHT_PUBLIC_URL: "http://localhost:${BROKER2_HTTP_PORT:-7071}"
     ports:
       - "127.0.0.1:${BROKER2_PORT:-7001}:7000"
       - "127.0.0.1:${BROKER2_HTTP_PORT:-7071}:7070"
-    volumes: ["broker2-data:/app/data"]
+    volumes: ["broker2-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   broker3:
     <<: *broker
-    environment: { <<: *broker-environment, AKLIGHT_NODE_ID: 3, AKLIGHT_ADVERTISE: broker3 }
+    environment:
+      <<: *broker-environment
+      AKLIGHT_NODE_ID: 3
+      AKLIGHT_ADVERTISE: broker3
+      AKLIGHT_PUBLIC_URL: "http://localhost:${BROKER3_HTTP_PORT:-7072}"
     ports:
       - "127.0.0.1:${BROKER3_PORT:-7002}:7000"
       - "127.0.0.1:${BROKER3_HTTP_PORT:-7072}:7070"
-    volumes: ["broker3-data:/app/data"]
+    volumes: ["broker3-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   producer1:
     <<: *producer
@@ -89,11 +145,12 @@ services:
     # DOCKER_HOST: "tcp://docker-proxy:2375".
     user: "0:10001"
     environment:
-      AKLIGHT_BROKERS: *brokers
+      <<: *producer-environment
       # The resource use of containers is read from the machine's own files, which are mounted below.
       AKLIGHT_HOST_ROOT: /host
     volumes:
       - "producer1-spool:/app/spool"
+      - "producer-key:/app/keys/producer:ro"
       - "/var/run/docker.sock:/var/run/docker.sock:ro"
       # The producer takes the machine's name from this file.
       - "/etc/hostname:/host/etc/hostname:ro"
@@ -103,8 +160,8 @@ services:
   # It runs on the same machine as producer1, which measures the containers, so it does not measure them too.
   producer2:
     <<: *producer
-    environment: { AKLIGHT_ID: producer2, AKLIGHT_BROKERS: *brokers, AKLIGHT_DOCKER: "off" }
-    volumes: ["producer2-spool:/app/spool"]
+    environment: { <<: *producer-environment, AKLIGHT_ID: producer2, AKLIGHT_DOCKER: "off" }
+    volumes: ["producer2-spool:/app/spool", "producer-key:/app/keys/producer:ro"]
 
   consumer1:
     <<: *service
@@ -113,11 +170,13 @@ services:
     environment:
       AKLIGHT_ID: consumer1
       AKLIGHT_BROKERS: *brokers
+      AKLIGHT_KEY_FILE: /app/keys/consumer/consumer.key
+      AKLIGHT_CA: /app/keys/consumer/ca.pem
       # The rules of config/demo.toml send alerts within seconds, for a demonstration. If this is empty, only the
       # built-in rules apply, which wait for minutes.
       AKLIGHT_RULES: "${AKLIGHT_RULES-/etc/aklight/demo.toml}"
-      # Logs every sample. This is useful for a demonstration, but fills a disk in daily use.
-      AKLIGHT_SAMPLES: "true"
+      # `true` logs every sample. The login link then scrolls out of sight.
+      AKLIGHT_SAMPLES: "${AKLIGHT_SAMPLES:-false}"
       # Alerts are sent by WhatsApp if these are set in the shell or in a file .env beside this one.
       TWILIO_ACCOUNT_SID: "${TWILIO_ACCOUNT_SID:-}"
       TWILIO_AUTH_TOKEN: "${TWILIO_AUTH_TOKEN:-}"
@@ -131,7 +190,7 @@ services:
       AKLIGHT_SMTP_URL: "${AKLIGHT_SMTP_URL:-}"
       AKLIGHT_SMTP_FROM: "${AKLIGHT_SMTP_FROM:-}"
       AKLIGHT_SMTP_TO: "${AKLIGHT_SMTP_TO:-}"
-    volumes: ["consumer1-offsets:/app/offsets"]
+    volumes: ["consumer1-offsets:/app/offsets", "consumer-key:/app/keys/consumer:ro"]
 
   # A producer measures the container in which it runs. This container also has the program ./stress, which
   # runs for 20 seconds when the container starts, and on request.
@@ -141,10 +200,13 @@ services:
     profiles: [stress]
     # A limit of its own, so that `./stress memory 30 600` uses more than 80 % of it.
     mem_limit: 700m
-    environment: { AKLIGHT_ID: stress1, AKLIGHT_BROKERS: *brokers, AKLIGHT_DOCKER: "off" }
-    volumes: ["stress1-spool:/app/spool"]
+    environment: { <<: *producer-environment, AKLIGHT_ID: stress1, AKLIGHT_DOCKER: "off" }
+    volumes: ["stress1-spool:/app/spool", "producer-key:/app/keys/producer:ro"]
 
 volumes:
+  cluster-secret:
+  producer-key:
+  consumer-key:
   broker1-data:
   broker2-data:
   broker3-data:

@@ -67,6 +67,7 @@ class Zoo:
 
     def __init__(self, deployment, project, binary=None):
         self.d, self.project, self.binary, self.tab = deployment, project, binary, None
+        self.key_file = tempfile.NamedTemporaryFile("w", prefix="aklight-zoo-")
 
     def compose(self, *arguments, **options):
         return run(*self.d.compose_command, "-f", "docker/zoo.yml", "-p", self.project, *arguments, **options)
@@ -112,7 +113,7 @@ class Zoo:
 
     @property
     def url(self):
-        return f"http://127.0.0.1:{self.d.brokers[0].http_port}/"
+        return f"http://localhost:{self.d.brokers[0].http_port}/"
 
     def view(self, animal):
         return f"#/c/{PRODUCER}/{self.name(animal)}"
@@ -352,7 +353,9 @@ def of_top(row):
 def top_command(zoo):
     brokers = ",".join(f"127.0.0.1:{broker.port}" for broker in zoo.d.brokers)
     http = ",".join(f"127.0.0.1:{broker.http_port}" for broker in zoo.d.brokers)
-    return [os.path.abspath(zoo.binary), "top", "--brokers", brokers, "--http", http]
+    zoo.key_file.seek(0)
+    print(zoo.d.brokers[0].key, file=zoo.key_file, flush=True)
+    return [os.path.abspath(zoo.binary), "top", "--brokers", brokers, "--http", http, "--key-file", zoo.key_file.name]
 
 
 def top_shows_each_as_it_is(zoo):

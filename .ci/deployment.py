@@ -1,4 +1,5 @@
 """Starts docker-compose.yml under a project name of its own. The tests of the containers share this module."""
+import contextlib
 import json
 import os
 import re
@@ -44,15 +45,34 @@ def until(what, seconds, condition):
 
 
 class Broker:
-    """A client of a broker, with the parts of the line protocol and of HTTP that the tests need."""
+    """A client of a broker, with the parts of the line protocol and of HTTP that the tests need.
+    It logs in with `key`. Without one, it is a stranger."""
 
-    def __init__(self, port, http_port):
-        self.port, self.http_port = port, http_port
+    def __init__(self, port, http_port, key=None):
+        self.port, self.http_port, self.key = port, http_port, key
+
+    def request(self, path, body=None):
+        headers = {"Content-Type": "application/json"} if body else {}
+        if self.key:
+            headers["Authorization"] = f"Bearer {self.key}"
+        return urllib.request.Request(f"http://127.0.0.1:{self.http_port}{path}", body, headers)
+
+    @contextlib.contextmanager
+    def connect(self, timeout):
+        """Opens a connection and logs in. Yields the socket, and a file of its answers."""
+        with socket.create_connection(("127.0.0.1", self.port), timeout=timeout) as connection:
+            with connection.makefile("rb") as answers:
+                if self.key:
+                    connection.sendall(f"AUTH|{self.key}\n".encode())
+                    answer = answers.readline()
+                    if answer != b"OK\n":
+                        raise ConnectionError(f"AUTH: {answer!r}")
+                yield connection, answers
 
     def get(self, path):
         """Returns the status and the body, which is decoded if it is JSON."""
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.http_port}{path}", timeout=5) as answer:
+            with urllib.request.urlopen(self.request(path), timeout=5) as answer:
                 body = answer.read()
                 return answer.status, json.loads(body) if body[:1] in b"[{" else body
         except urllib.error.HTTPError as error:
@@ -62,25 +82,23 @@ class Broker:
 
     def post(self, path, order):
         """Returns the status and the answer to a POST request."""
-        url, body = f"http://127.0.0.1:{self.http_port}{path}", json.dumps(order).encode()
-        request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
         try:
-            with urllib.request.urlopen(request, timeout=60) as answer:
+            with urllib.request.urlopen(self.request(path, json.dumps(order).encode()), timeout=60) as answer:
                 return answer.status, json.load(answer)
         except urllib.error.HTTPError as error:
             return error.code, json.load(error)
 
     def first_line(self, line):
         """Returns the answer to a command that is answered by one line, which may be an error."""
-        with socket.create_connection(("127.0.0.1", self.port), timeout=15) as connection:
+        with self.connect(15) as (connection, answers):
             connection.sendall(line.encode() + b"\n")
-            return connection.makefile("rb").readline().decode().rstrip("\n").split("|")
+            return answers.readline().decode().rstrip("\n").split("|")
 
     def ask(self, line):
-        with socket.create_connection(("127.0.0.1", self.port), timeout=10) as connection:
+        with self.connect(10) as (connection, answers):
             connection.sendall(line.encode() + b"\n")
             answer = []
-            for raw in connection.makefile("rb"):
+            for raw in answers:
                 fields = raw.decode().rstrip("\n").split("|")
                 if fields[0] == "ERR":
                     raise RuntimeError(f"{line}: {'|'.join(fields)}")
@@ -137,6 +155,14 @@ class Deployment:
 
     def up(self, **options):
         self.compose("up", "-d", "--no-build", **options)
+        if not self.brokers[0].key:
+            key = self.exec("broker1", "aklight", "secret", "root-key").strip()
+            for broker in self.brokers:
+                broker.key = key
+
+    def login_link(self):
+        """Returns the link that the service `login` has printed."""
+        return until("a login link", 90, lambda: re.findall(r"http\S+#login=\S+", self.logs("login")))[-1]
 
     def remove(self, *more):
         """Removes containers, network and volumes, and the images too with `--rmi local`."""

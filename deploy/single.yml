@@ -2,6 +2,7 @@
 # sends alerts.
 #
 #   docker compose -f deploy/single.yml up -d --build        the page: http://localhost:7070
+#   docker exec aklight aklight login-link                   a link that logs you in there
 #   docker exec aklight aklight alerts test                  any command of AKLight
 #   docker logs -f aklight                                   alerts, and AKLight's own messages
 #
@@ -39,6 +40,8 @@ services:
       TWILIO_FROM_NUMBER: "${TWILIO_FROM_NUMBER:-}"
       TWILIO_TO_NUMBER: "${TWILIO_TO_NUMBER:-}"
       TWILIO_CONTENT_SID: "${TWILIO_CONTENT_SID:-}"
+      # The address of the page in login links.
+      AKLIGHT_PUBLIC_URL: "http://${AKLIGHT_ADDRESS:-localhost}:7070"
       # The address of the page, for a link in each message: http://192.168.1.10:7070
       AKLIGHT_PAGE_URL: "${AKLIGHT_PAGE_URL:-}"
       # A file with your own rules, in addition to the built-in ones: /etc/aklight/own/NAME for a file in the folder own/.
@@ -47,8 +50,9 @@ services:
       AKLIGHT_RETENTION_HOURS: "${AKLIGHT_RETENTION_HOURS:-168}"
       AKLIGHT_RETENTION_BYTES: "${AKLIGHT_RETENTION_BYTES:-4294967296}"
     ports:
-      # Only this machine can connect, because there is no login yet. To open the page on your telephone, and for
-      # agents on other machines, set AKLIGHT_ADDRESS to this machine's address in a network that you trust.
+      # Every client needs a key or a login. Only this machine can connect all the same, because ports that an engine
+      # publishes bypass the host's firewall. To open the page on your telephone, and for agents on other machines, set
+      # AKLIGHT_ADDRESS to this machine's address.
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:7070:7070"
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:7000:7000"
     volumes:
