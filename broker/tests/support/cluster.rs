@@ -66,6 +66,11 @@ impl Cluster {
         self.seats.last_key_value().expect("a broker").1.peer
     }
 
+    /// Sets the flags of the brokers that are started from now on.
+    pub fn set_flags(&mut self, flags: &[&str]) {
+        self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+    }
+
     pub fn ids(&self) -> Vec<u64> {
         self.seats.keys().copied().collect()
     }
@@ -135,6 +140,10 @@ impl Cluster {
     /// Returns the address at which other brokers reach a broker.
     pub fn peer(&self, id: u64) -> SocketAddr {
         self.seats[&id].peer
+    }
+
+    pub fn http_address(&self, id: u64) -> SocketAddr {
+        self.seats[&id].http
     }
 
     pub fn clients(&self) -> Vec<SocketAddr> {

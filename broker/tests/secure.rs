@@ -1,0 +1,454 @@
+//! Tests how a broker starts (open, closed or not at all), TLS for clients, and mutual TLS between brokers.
+
+mod support;
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aklight_auth::{AUDIT_TOPIC, Issued, ROOT, SECRET_FILE, Secrets};
+use aklight_common::ports;
+use aklight_common::tls::BROKER_NAME;
+use aklight_store::transport::{Kind, Peer, PeerError};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use tempfile::TempDir;
+use tokio_rustls::TlsConnector;
+
+use support::cluster::{Cluster, assert_same};
+use support::load::Load;
+use support::voice::{Voice, assert_unharmed, cluster_id, kinds, peers, vote_request};
+use support::{BrokerProcess, Nc, PATIENCE, get, wait_for};
+
+const SERVES: &str = "serves clients on ";
+
+/// Returns a new folder, and the path of a secret in it.
+fn folder() -> (TempDir, PathBuf) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join(SECRET_FILE);
+    (folder, file)
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("UTF-8")
+}
+
+fn read(file: &Path) -> Secrets {
+    Secrets::read(file).expect("readable").expect("it exists")
+}
+
+/// Writes a file of secrets in place, as an editor does.
+fn write(file: &Path, secrets: &[&Secrets]) {
+    fs::write(file, secrets.iter().map(|one| one.text()).collect::<String>()).expect("written");
+    fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("closed");
+}
+
+/// Returns the settings of a client that trusts the authority of `trusted`, and perhaps presents a certificate.
+fn client(trusted: &Secrets, own: Option<Issued>) -> Arc<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().expect("versions");
+    let builder = builder.with_root_certificates(trusted.authorities());
+    Arc::new(match own {
+        Some(own) => builder.with_client_auth_cert(vec![own.certificate], own.key).expect("a key"),
+        None => builder.with_no_client_auth(),
+    })
+}
+
+/// A connection with TLS that sends and reads lines.
+struct Tls(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+
+impl Tls {
+    fn connect(address: SocketAddr, name: &'static str, trusted: &Secrets) -> io::Result<Self> {
+        Self::with(address, name, client(trusted, None))
+    }
+
+    fn with(
+        address: SocketAddr,
+        name: &'static str,
+        config: Arc<ClientConfig>,
+    ) -> io::Result<Self> {
+        let name = ServerName::try_from(name).expect("a name");
+        let mut tls = ClientConnection::new(config, name).expect("settings");
+        let mut socket = TcpStream::connect(address)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        tls.complete_io(&mut socket)?;
+        Ok(Self(BufReader::new(StreamOwned::new(tls, socket))))
+    }
+
+    fn ask(&mut self, line: &str) -> String {
+        self.0.get_mut().write_all(format!("{line}\n").as_bytes()).expect("the broker reads");
+        self.line()
+    }
+
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).expect("a line");
+        line.trim_end().to_owned()
+    }
+}
+
+fn auth(secrets: &Secrets) -> String {
+    format!("AUTH|{}", secrets.key(ROOT, 0))
+}
+
+#[test]
+fn a_broker_on_loopback_is_open_unless_it_is_told_to_be_closed() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start(folder.path());
+    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(get(broker.http, "/debug/events").1.contains("open without a login"));
+    assert!(!file.exists());
+    let error = Tls::connect(broker.address, BROKER_NAME, &Secrets::random()).map(drop);
+    assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
+    broker.terminate();
+
+    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
+    assert_eq!(broker.connect().ask(&auth(&read(&file))), "OK");
+    broker.terminate();
+
+    let broker = BrokerProcess::start(folder.path());
+    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"), "a secret closes nothing");
+}
+
+#[test]
+fn a_lone_broker_that_others_can_reach_is_closed_and_prints_a_link() {
+    let only_itself = format!("1@{}", ports::reserve(0).expect("a port"));
+    for flags in [
+        &["--listen", "0.0.0.0:0"][..],
+        &["--listen-http", "0.0.0.0:0"],
+        &["--listen-peer", "0.0.0.0:0", "--peers", &only_itself],
+    ] {
+        let (folder, file) = folder();
+        let flags = [flags, &["--public-url", "http://mon.example.com:7070"]].concat();
+        let broker = BrokerProcess::start_with(folder.path(), &flags);
+        assert!(broker.wait_for_log("aklight login-link").contains(text(&file)));
+        broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
+        assert_eq!(fs::metadata(&file).expect("created").permissions().mode() & 0o777, 0o600);
+        broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
+        let key = read(&file).key(ROOT, 0);
+        let head = format!("GET /debug/events HTTP/1.1\r\nAuthorization: Bearer {key}\r\n");
+        let (_, events) = support::try_http(broker.http, &head, "").expect("HTTP is served");
+        assert!(events.contains("is closed") && !events.contains("#login="), "{events}");
+    }
+}
+
+#[test]
+fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
+    let (folder, file) = folder();
+    let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));
+    for flags in
+        [&["--listen", "0.0.0.0:0"][..], &["--closed"], &["--cluster-secret-file", text(&file)]]
+    {
+        let flags = [flags, &["--peers", &both]].concat();
+        let (status, said) = BrokerProcess::spawn(folder.path(), &flags).wait_for_end();
+        assert!(!status.success() && !file.exists(), "{said}");
+        assert!(said.contains("--cluster-secret-file") && said.contains("--insecure"), "{said}");
+    }
+    // The cluster has grown, but --peers still names only its first broker.
+    let identity = r#"{"version":2,"broker":1,"others":[[2,"127.0.0.1:1"]]}"#;
+    fs::write(folder.path().join("broker.json"), identity).expect("written");
+    let flags = ["--closed", "--peers", both.split(',').next().expect("the first")];
+    let (_, said) = BrokerProcess::spawn(folder.path(), &flags).wait_for_end();
+    assert!(said.contains("needs the cluster's secret") && !file.exists(), "{said}");
+}
+
+#[test]
+fn an_insecure_broker_is_open_and_says_so() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start_with(folder.path(), &["--listen", "0.0.0.0:0", "--insecure"]);
+    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(get(broker.http, "/debug/events").1.contains("runs with --insecure"));
+    assert!(!file.exists());
+}
+
+#[test]
+fn tls_and_plain_text_share_a_port() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start_with(folder.path(), &["--cluster-secret-file", text(&file)]);
+    let secrets = read(&file);
+    let mut silent = broker.connect();
+    // A client that stalls in its handshake delays nobody.
+    let mut stalled = broker.connect();
+    stalled.send_bytes(&[22, 3, 1]);
+    assert!(broker.connect().ask("PRODUCE|t|k|plain").starts_with("ACK|"));
+    let long = "x".repeat(900_000);
+    for name in [BROKER_NAME, "localhost", "127.0.0.1"] {
+        let mut tls = Tls::connect(broker.address, name, &secrets).expect(name);
+        assert!(tls.ask(&format!("PRODUCE|t|k|{long}")).starts_with("ACK|"));
+        assert!(tls.ask("LAST|t").ends_with(&long));
+    }
+    let mut https = Tls::connect(broker.http, "localhost", &secrets).expect("a handshake");
+    assert_eq!(https.ask("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+    assert_eq!(get(broker.http, "/livez").0, 200);
+
+    // A greeting that announces 16 KiB is cut off before it is complete.
+    let mut greedy = broker.connect();
+    greedy.send_bytes(&[&[22, 3, 1, 0x40, 0][..], &[1; 9000]].concat());
+    let began = std::time::Instant::now();
+    let _ = greedy.socket.read_to_end(&mut Vec::new());
+    assert!(began.elapsed().as_secs() < 8, "only the time limit ended it");
+
+    assert!(broker.terminate().success());
+    while silent.line().is_some() {}
+}
+
+#[test]
+fn plain_text_is_refused_if_tls_is_required() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start_with(folder.path(), &["--tls", "required"]);
+    let secrets = read(&file);
+    let mut plain = broker.connect();
+    assert!(plain.refused("PRODUCE|t|k|v", "unauthorized").contains("--tls required"));
+    assert_eq!(plain.line(), None);
+    for path in ["/", "/cluster", "/metrics"] {
+        let (status, said) = get(broker.http, path);
+        assert!(status == 403 && said.contains("https://"), "{path}: {status} {said}");
+    }
+    assert_eq!(get(broker.http, "/livez").0, 200);
+    wait_for("it is ready", || get(broker.http, "/readyz").0 == 200);
+    let mut tls = Tls::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
+    assert!(tls.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    let mut https = Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
+    assert_eq!(https.ask("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+}
+
+#[test]
+fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
+    let (folder, file) = folder();
+    let (certificate, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+    let pem = |label, der: &[u8]| {
+        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
+    };
+    // The authorities of two other clusters play the part of public ones.
+    let (first, second) = (Secrets::random(), Secrets::random());
+    let [of_first, of_second] = [&first, &second].map(|by| by.issue(&["localhost".to_owned()], 0));
+    let put_certificate =
+        |own: &Issued| fs::write(&certificate, pem("CERTIFICATE", &own.certificate));
+    let put_key = |own: &Issued| fs::write(&key, pem("PRIVATE KEY", own.key.secret_der()));
+    put_certificate(&of_first).and(put_key(&of_first)).expect("written");
+    let flags = ["--closed", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
+    let broker = BrokerProcess::start_with(folder.path(), &flags);
+    let connect = |name, trusted: &Secrets| Tls::connect(broker.address, name, trusted);
+    let old = read(&file);
+    let mut open = connect("localhost", &first).expect("the user's certificate");
+    assert_eq!(open.ask(&auth(&old)), "OK");
+    connect(BROKER_NAME, &old).expect("the cluster's certificate");
+
+    put_certificate(&of_second).expect("written");
+    broker.wait_for_log("--tls-key must be the key");
+    connect("localhost", &first).expect("the old certificate is kept");
+    put_key(&of_second).expect("written");
+    broker.wait_for_log("--tls-cert was read again");
+    connect("localhost", &second).expect("the new certificate");
+    assert!(connect("localhost", &first).is_err());
+    assert!(open.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+
+    fs::write(&file, "half a li").expect("written");
+    broker.wait_for_log("keeps what it had");
+    assert!(open.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    let new = Secrets::random();
+    write(&file, &[&new]);
+    broker.wait_for_log("secret was read again");
+    assert!(open.line().starts_with("ERR|unauthorized|"));
+    assert_eq!(connect(BROKER_NAME, &new).expect("a new certificate").ask(&auth(&new)), "OK");
+}
+
+/// Adds TLS to the plain connections of a [`Voice`].
+struct Tunnels(tokio::runtime::Runtime);
+
+impl Tunnels {
+    fn new() -> Self {
+        Self(tokio::runtime::Runtime::new().expect("a runtime"))
+    }
+
+    /// Returns an address whose connections lead to the broker `to`, with TLS.
+    fn to(&self, to: &Peer, config: Arc<ClientConfig>) -> Peer {
+        let listener =
+            self.0.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
+        let near = Peer { id: to.id, address: listener.local_addr().expect("bound").to_string() };
+        let far = to.address.clone();
+        self.0.spawn(async move {
+            while let Ok((mut plain, _)) = listener.accept().await {
+                let (far, connector) = (far.clone(), TlsConnector::from(config.clone()));
+                tokio::spawn(async move {
+                    let name = ServerName::try_from(BROKER_NAME).expect("a name");
+                    let socket = tokio::net::TcpStream::connect(far).await?;
+                    socket.set_nodelay(true).and(plain.set_nodelay(true))?;
+                    let mut tls = connector.connect(name, socket).await?;
+                    tokio::io::copy_bidirectional(&mut plain, &mut tls).await
+                });
+            }
+        });
+        near
+    }
+}
+
+/// Asks for the status of a broker in the name of another member.
+fn status(voice: &Voice, at: &Peer) -> Result<(), PeerError> {
+    voice.say(at, voice.envelope(at.id.0 % 3 + 1, at.id.0, 0, Kind::Status, b"")).map(drop)
+}
+
+fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
+    let told = load.end();
+    let of_load = |id| {
+        let mut records = cluster.records(id);
+        records.retain(|(_, _, record)| record.starts_with("load/"));
+        records
+    };
+    let stored = of_load(1);
+    told.iter().for_each(|told| told.check(&stored));
+    assert_same(&stored, &of_load(3));
+}
+
+/// Returns the entries of the audit log.
+fn audit(mut nc: Nc) -> String {
+    let fetch = |partition| nc.listing(&format!("FETCH|{AUDIT_TOPIC}|0|{partition}|1000|0"));
+    (0..2).flat_map(fetch).collect()
+}
+
+#[test]
+fn the_secret_is_rotated_while_records_are_produced() {
+    let (_folder, file) = folder();
+    let (old, new) = (Secrets::random(), Secrets::random());
+    // Each broker reads a copy of its own, so the test decides which one learns of a change first.
+    let mut cluster = Cluster::planned(3, &[]);
+    let copy = |id: u64| file.with_extension(id.to_string());
+    for id in cluster.ids() {
+        write(&copy(id), &[&old]);
+        cluster.set_flags(&["--cluster-secret-file", text(&copy(id))]);
+        cluster.spawn(id);
+    }
+    cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(SERVES)));
+    cluster.wait_until_ready();
+    let (voice, tunnels) = (Voice::new(cluster_id(&cluster)), Tunnels::new());
+    let both = Secrets::parse(&(old.text() + &new.text())).expect("two secrets");
+    let under =
+        |by: &Secrets| tunnels.to(&peers(&cluster)[0], client(&both, Some(by.issue(&[], 0))));
+    let (under_old, under_new) = (under(&old), under(&new));
+    status(&voice, &under_old).expect("a member");
+    status(&voice, &under_new).expect_err("a stranger");
+
+    let load = Load::start(&cluster.clients());
+    for lines in [&[&old, &new][..], &[&new, &old], &[&new]] {
+        status(&voice, &under_old).expect("its connection is still open");
+        for id in cluster.ids() {
+            write(&copy(id), lines);
+            cluster.process(id).wait_for_log("secret was read again");
+            load.wait_for_more(20);
+        }
+    }
+    status(&voice, &under_old).expect_err("its connection was closed");
+    status(&voice, &under_new).expect("a member");
+    cluster.wait_until_ready();
+    assert_nothing_is_lost(&cluster, load);
+}
+
+#[test]
+fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
+    let ((_folder, file), secrets) = (folder(), Secrets::random());
+    write(&file, &[&secrets]);
+    let cluster = Cluster::start(3, &["--cluster-secret-file", text(&file)]);
+    // The stranger knows everything but the secret, and claims to be a member.
+    let (voice, tunnels) = (Voice::new(cluster_id(&cluster)), Tunnels::new());
+    let load = Load::start(&cluster.clients());
+    for at in peers(&cluster) {
+        let with = |own: Option<&Secrets>| {
+            tunnels.to(&at, client(&secrets, own.map(|by| by.issue(&[], 0))))
+        };
+        let member = with(Some(&secrets));
+        status(&voice, &member).expect("only the certificate makes the difference");
+        let from = at.id.0 % 3 + 1;
+        for way in [at.clone(), with(None), with(Some(&Secrets::random()))] {
+            for kind in kinds() {
+                let message = voice.envelope(from, at.id.0, 1, kind, &vote_request(u64::MAX, from));
+                // A handler would answer with a body or with `Refused`.
+                for answer in [voice.say(&way, message.clone()), voice.stream(&way, kind, message)]
+                {
+                    assert!(
+                        matches!(answer, Err(PeerError::Unreachable(_))),
+                        "{kind:?}: {answer:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    // The flood is larger than all limits of the port. Half of its connections stall in the handshake.
+    let at = &peers(&cluster)[0];
+    let member = client(&secrets, Some(secrets.issue(&[], 0)));
+    let mut before = Tls::with(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
+    before.0.fill_buf().expect("the settings of HTTP/2");
+    let flood: Vec<_> = (0..400)
+        .map(|number| {
+            let mut socket = TcpStream::connect(&at.address).expect("it listens");
+            // The broker may have closed the connection already.
+            let _ = socket.write_all(&[22, 3, 1][..number % 2 * 3]);
+            socket
+        })
+        .collect();
+    let after = tunnels.to(at, member);
+    wait_for("a member connects during the flood", || status(&voice, &after).is_ok());
+    before.0.get_ref().sock.set_nonblocking(true).expect("set");
+    let end = before.0.read_to_end(&mut Vec::new()).expect_err("the connection is open");
+    assert_eq!(end.kind(), io::ErrorKind::WouldBlock, "a member lost its connection");
+    load.wait_for_more(50);
+    drop(flood);
+
+    assert_unharmed(&cluster);
+    assert_nothing_is_lost(&cluster, load);
+    wait_for("all three ways are in the audit log", || {
+        let entries = audit(cluster.nc(1));
+        let reasons = ["it sent plain text", "it has no certificate", "it has another secret"];
+        reasons.iter().all(|reason| entries.contains(reason))
+    });
+}
+
+#[test]
+fn brokers_whose_secrets_differ_say_so() {
+    let (_folder, file) = folder();
+    let mut cluster = Cluster::planned(3, &[]);
+    cluster.spawn(3);
+    for id in [1, 2] {
+        let copy = file.with_extension(id.to_string());
+        write(&copy, &[&Secrets::random()]);
+        cluster.set_flags(&["--cluster-secret-file", text(&copy)]);
+        cluster.spawn(id);
+    }
+    let says = |id, text: &str| {
+        wait_for(text, || {
+            let events =
+                support::try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
+            events.is_ok_and(|(_, events)| events.contains(text))
+        });
+    };
+    says(1, "the other broker has another secret");
+    says(1, "the other broker has no secret");
+    says(3, "this one has no secret");
+}
+
+#[test]
+fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
+    let ((_folder, file), secrets) = (folder(), Secrets::random());
+    write(&file, &[&secrets]);
+    let mut cluster = Cluster::start(3, &[]);
+    let load = Load::start(&cluster.clients());
+    let with_secret = ["--insecure", "--cluster-secret-file", text(&file)];
+    for (flags, takes_plain) in [(&with_secret[..], true), (&with_secret[1..], false)] {
+        cluster.set_flags(flags);
+        for at in peers(&cluster) {
+            cluster.stop(at.id.0);
+            cluster.start_one(at.id.0);
+            cluster.wait_until_ready();
+            load.wait_for_more(20);
+            assert_eq!(status(&Voice::new(cluster_id(&cluster)), &at).is_ok(), takes_plain);
+        }
+    }
+    assert_nothing_is_lost(&cluster, load);
+}
