@@ -11,9 +11,11 @@ PATIENCE = 60
 
 
 class Connection:
-    def __init__(self, port):
+    def __init__(self, port, key=None):
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE)
         self.lines = self.socket.makefile("rwb")
+        if key and (answer := self.ask(f"AUTH|{key}")) != "OK":
+            raise ConnectionError(answer)
 
     def ask(self, line):
         self.lines.write(line.encode() + b"\n")
@@ -40,6 +42,11 @@ class Cluster:
         self.http = dict(zip((1, 2, 3), ports[3:6]))
         self.peer = dict(zip((1, 2, 3), ports[6:9]))
         self.processes = {}
+        # The key that connections present. Open brokers accept any.
+        self.key = None
+
+    def connect(self, broker):
+        return Connection(self.client[broker], self.key)
 
     def start(self, broker, binary):
         peers = ",".join(f"{b}@127.0.0.1:{port}" for b, port in self.peer.items())
@@ -66,7 +73,7 @@ class Cluster:
             process.wait()
 
     def leader(self, asked, partition=0):
-        for line in Connection(self.client[asked]).listing("CLUSTER"):
+        for line in self.connect(asked).listing("CLUSTER"):
             fields = line.split("|")
             if fields[0] == "PARTITION" and fields[1] == str(partition):
                 return int(fields[2]) if fields[2] != "-" else None
@@ -85,5 +92,5 @@ class Cluster:
 
     def agrees(self):
         leaders = [self.leader(broker) for broker in self.client]
-        alive = sum("|alive" in line for line in Connection(self.client[1]).listing("CLUSTER"))
+        alive = sum("|alive" in line for line in self.connect(1).listing("CLUSTER"))
         return leaders[0] is not None and len(set(leaders)) == 1 and alive == 3

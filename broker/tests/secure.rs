@@ -21,7 +21,7 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tempfile::TempDir;
 use tokio_rustls::TlsConnector;
 
-use support::cluster::{Cluster, assert_same};
+use support::cluster::Cluster;
 use support::load::Load;
 use support::voice::{Voice, assert_unharmed, cluster_id, kinds, peers, vote_request};
 use support::{BrokerProcess, Nc, PATIENCE, get, wait_for};
@@ -181,12 +181,27 @@ fn tls_and_plain_text_share_a_port() {
     let long = "x".repeat(900_000);
     for name in [BROKER_NAME, "localhost", "127.0.0.1"] {
         let mut tls = Tls::connect(broker.address, name, &secrets).expect(name);
-        assert!(tls.ask(&format!("PRODUCE|t|k|{long}")).starts_with("ACK|"));
+        let answer = tls.ask(&format!("PRODUCE|t|k|{long}"));
+        assert!(answer.starts_with("ACK|"), "{answer}");
         assert!(tls.ask("LAST|t").ends_with(&long));
     }
     let mut https = Tls::connect(broker.http, "localhost", &secrets).expect("a handshake");
     assert_eq!(https.ask("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
     assert_eq!(get(broker.http, "/livez").0, 200);
+
+    // The end of the handshake and a long command arrive together.
+    let name = ServerName::try_from(BROKER_NAME).expect("a name");
+    let mut eager = ClientConnection::new(client(&secrets, None), name).expect("settings");
+    let (mut socket, mut bytes) = (broker.connect().socket, Vec::new());
+    writeln!(eager.writer(), "PRODUCE|t|k|{}", &long[..20_000]).expect("buffered");
+    eager.write_tls(&mut socket).expect("the greeting is sent");
+    while eager.is_handshaking() {
+        assert!(eager.read_tls(&mut socket).expect("the broker answers") > 0);
+        eager.process_new_packets().expect("a handshake");
+    }
+    while eager.write_tls(&mut bytes).expect("encrypted") > 0 {}
+    socket.write_all(&bytes).expect("the broker reads");
+    assert!(Tls(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
 
     // A greeting that announces 16 KiB is cut off before it is complete.
     let mut greedy = broker.connect();
@@ -295,22 +310,34 @@ fn status(voice: &Voice, at: &Peer) -> Result<(), PeerError> {
     voice.say(at, voice.envelope(at.id.0 % 3 + 1, at.id.0, 0, Kind::Status, b"")).map(drop)
 }
 
-fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
-    let told = load.end();
-    let of_load = |id| {
-        let mut records = cluster.records(id);
-        records.retain(|(_, _, record)| record.starts_with("load/"));
-        records
-    };
-    let stored = of_load(1);
-    told.iter().for_each(|told| told.check(&stored));
-    assert_same(&stored, &of_load(3));
+/// Returns the records of a pattern as [`Cluster::records`] does. Their offsets have gaps, where the audit log is.
+fn records(mut nc: Nc, pattern: &str) -> Vec<(u32, u64, String)> {
+    let mut records = Vec::new();
+    for partition in 0..2 {
+        let mut next = 0;
+        loop {
+            let mut lines = nc.listing(&format!("FETCH|{pattern}|{next}|{partition}|1000|0"));
+            assert!(lines.pop().is_some_and(|last| last.starts_with("END|")));
+            if lines.is_empty() {
+                break;
+            }
+            for line in lines {
+                let fields: Vec<_> = line.splitn(5, '|').collect();
+                let offset = fields[2].parse().expect("an offset");
+                records.push((partition, offset, format!("{}|{}", fields[1], fields[4])));
+                next = offset + 1;
+            }
+        }
+    }
+    records
 }
 
-/// Returns the entries of the audit log.
-fn audit(mut nc: Nc) -> String {
-    let fetch = |partition| nc.listing(&format!("FETCH|{AUDIT_TOPIC}|0|{partition}|1000|0"));
-    (0..2).flat_map(fetch).collect()
+fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
+    let told = load.end();
+    for id in cluster.ids() {
+        let stored = records(cluster.nc(id), "load/#");
+        told.iter().for_each(|told| told.check(&stored));
+    }
 }
 
 #[test]
@@ -404,7 +431,7 @@ fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
     assert_unharmed(&cluster);
     assert_nothing_is_lost(&cluster, load);
     wait_for("all three ways are in the audit log", || {
-        let entries = audit(cluster.nc(1));
+        let entries = format!("{:?}", records(cluster.nc(1), AUDIT_TOPIC));
         let reasons = ["it sent plain text", "it has no certificate", "it has another secret"];
         reasons.iter().all(|reason| entries.contains(reason))
     });

@@ -7,11 +7,13 @@
 //! and it ends when the connection loses its place to another one.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Join, Take};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Join, ReadBuf, Take};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
@@ -39,7 +41,32 @@ pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A connection whose handshake is complete.
-type Encrypted = TlsStream<Join<Take<OwnedReadHalf>, OwnedWriteHalf>>;
+type Encrypted = TlsStream<Join<Rationed, OwnedWriteHalf>>;
+
+/// The reading half of a socket, which yields only a few bytes until the handshake is complete.
+pub struct Rationed {
+    socket: Take<OwnedReadHalf>,
+    has_paused: bool,
+}
+
+impl AsyncRead for Rationed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.socket.limit() > 0 {
+            return Pin::new(&mut self.socket).poll_read(context, buffer);
+        }
+        // tokio-rustls reads until it has to wait, and only then notices that the handshake is complete. So a client's
+        // first commands may use up the ration. One pause tells that case from a handshake that is too long.
+        if std::mem::replace(&mut self.has_paused, true) {
+            return Poll::Ready(Err(io::Error::other("the TLS handshake is too long")));
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
 
 /// A connection that a door can serve.
 pub enum Accepted {
@@ -145,18 +172,19 @@ pub(super) async fn handshake(
 ) -> io::Result<Accepted> {
     socket.set_nodelay(true)?;
     let (reading, writing) = socket.into_split();
-    let limited = tokio::io::join(reading.take(HANDSHAKE_BYTES_MAX), writing);
+    let reading = Rationed { socket: reading.take(HANDSHAKE_BYTES_MAX), has_paused: false };
+    let limited = tokio::io::join(reading, writing);
     let accepting = TlsAcceptor::from(config).accept(limited).into_fallible();
     match timeout(HANDSHAKE_MAX, accepting).await.map_err(io::Error::other)? {
         Ok(mut stream) => {
-            stream.get_mut().0.reader_mut().set_limit(u64::MAX);
+            stream.get_mut().0.reader_mut().socket.set_limit(u64::MAX);
             Ok(Accepted::Tls(Box::new(stream)))
         }
         Err((error, limited)) => {
             // rustls has sent an alert that says why.
             let (reading, writing) = limited.into_inner();
             drop(writing);
-            linger(reading.into_inner()).await;
+            linger(reading.socket.into_inner()).await;
             Err(error)
         }
     }

@@ -33,6 +33,12 @@ impl Store {
         self.gate.admit(attempt)
     }
 
+    /// Returns whether the cluster has a user. A broker that has just started first catches up with its metadata.
+    pub async fn has_users(&self) -> bool {
+        self.glance_at_accounts().await;
+        self.gate.users() > 0
+    }
+
     /// Admits a user who presents a password.
     ///
     /// # Errors
