@@ -23,6 +23,7 @@ use crate::directory::Directory;
 use crate::known::{Identity, Known, TokenUse, View};
 use crate::password::Hasher;
 use crate::secret::Secrets;
+use crate::sigv4::Signature;
 use crate::throttle::{Meters, Rates, network};
 use crate::token::{Claims, Purpose};
 
@@ -60,6 +61,8 @@ pub enum Credential<'a> {
         /// The secret.
         secret: &'a str,
     },
+    /// The signature of an HTTP request, made with a key.
+    Signed(&'a Signature),
     /// An access token.
     Token(&'a str),
     /// The token in a browser's cookie.
@@ -194,6 +197,10 @@ impl Gate {
             Credential::Key { id, secret } => key(&view, id, |derived| {
                 verify_slices_are_equal(derived.as_bytes(), secret.as_bytes()).is_ok()
             })?,
+            Credential::Signed(signature) => {
+                signature.check_time(self.known.now())?;
+                key(&view, &signature.id, |derived| signature.fits(derived))?
+            }
             Credential::Token(token) => self.token(&view, token, Purpose::Access)?,
             Credential::Session(token) => self.token(&view, token, Purpose::Session)?,
         };
@@ -221,6 +228,7 @@ impl Gate {
         match credential {
             Credential::None => None,
             Credential::Key { id, .. } => self.existing(id),
+            Credential::Signed(signature) => self.existing(&signature.id),
             Credential::Token(token) => Some(signed(token, Purpose::Access)?.0.sub),
             Credential::Session(token) => Some(signed(token, Purpose::Session)?.0.sub),
         }

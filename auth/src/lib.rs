@@ -25,6 +25,7 @@ mod manage;
 mod password;
 mod rights;
 mod secret;
+mod sigv4;
 mod throttle;
 mod token;
 
@@ -38,5 +39,6 @@ pub use gate::{Attempt, Credential, Gate, GateConfig, LOGINS_A_MINUTE, UsedLink}
 pub use manage::{AccountEdit, NewSession};
 pub use rights::{Grant, Permission, Rights};
 pub use secret::{SECRET_FILE, SecretError, Secrets};
+pub use sigv4::{SIGV4_SCHEME, Signature, SignedRequest};
 pub use throttle::CountedConnection;
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

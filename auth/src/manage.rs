@@ -143,6 +143,23 @@ impl Caller {
         Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
     }
 
+    /// Prepares a change of a key that gives it a new secret. Also returns the new key as `id.secret`. A key that renews
+    /// itself could not ask for that afterwards.
+    ///
+    /// # Errors
+    /// As [`Self::edit`].
+    pub async fn renew_key(
+        &self,
+        id: &str,
+        edit: AccountEdit,
+    ) -> Result<(DirectoryChange, String), Denial> {
+        let old = self.managed("change", AccountKind::Key, id)?;
+        self.need_secret()?;
+        let account = self.edited(old.revised(), AccountEdit { renews: true, ..edit }).await?;
+        let key = self.known.view().secrets.key(&account.name, account.generation);
+        Ok((DirectoryChange::Put { account, replaces: Some(old.revision) }, key))
+    }
+
     /// Prepares a change of the caller's own password. The caller must have logged in with the old one just now.
     ///
     /// # Errors

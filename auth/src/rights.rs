@@ -265,10 +265,16 @@ impl Rights {
         patterns(&held.rights, permission).any(|held| held.covers(pattern))
     }
 
+    /// Whether there is a right of this kind for any topic.
+    #[must_use]
+    pub fn has_some(&self, permission: Permission) -> bool {
+        self.0.as_ref().is_none_or(|held| patterns(&held.rights, permission).count() > 0)
+    }
+
     /// Whether the caller is an administrator of anything.
     #[must_use]
     pub fn manages_accounts(&self) -> bool {
-        self.0.as_ref().is_none_or(|held| patterns(&held.rights, Permission::Admin).count() > 0)
+        self.has_some(Permission::Admin)
     }
 
     /// Returns patterns that together match the topics that `asked` matches and that may be read. The list is empty if

@@ -14,6 +14,7 @@
 //! Invariants: at most `max` places are taken. At most `LEAVING_MAX` replaced connections are still closing.
 //! At that limit new connections are refused, so that the number of open sockets is bounded.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -51,6 +52,8 @@ pub struct Places {
     max: usize,
     /// How long a connection must have been idle before it may be closed to make room for a new one.
     quiet_us: u64,
+    /// Whether the idle connections of the address with the most places are replaced first.
+    is_by_address: bool,
     clock: SharedClock,
     state: Mutex<Seats>,
 }
@@ -84,7 +87,15 @@ impl Places {
     #[must_use]
     pub fn new(max: usize, quiet: Duration, clock: SharedClock) -> Arc<Self> {
         let quiet_us = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);
-        Arc::new(Self { max, quiet_us, clock, state: Mutex::default() })
+        Arc::new(Self { max, quiet_us, is_by_address: false, clock, state: Mutex::default() })
+    }
+
+    /// Creates `max` places for clients that are not known yet. A new connection replaces an idle one of the address
+    /// with the most places. So a flood from one address does not end the connection of a client that is about to
+    /// send its credential.
+    #[must_use]
+    pub fn for_strangers(max: usize, clock: SharedClock) -> Arc<Self> {
+        Arc::new(Self { max, quiet_us: 0, is_by_address: true, clock, state: Mutex::default() })
     }
 
     /// Returns a connection slot (a place) for a client with the address `from`. Returns `None` if all slots are taken
@@ -132,16 +143,24 @@ impl Places {
             seat.since_us().saturating_add(patience * self.quiet_us) <= now_us
         };
         let idle = seats.iter().filter(|(_, seat)| !seat.is_needed() && quiet(seat));
-        idle.min_by_key(|(_, seat)| seat.rank()).map(|(number, _)| *number)
+        let counts = if self.is_by_address { counts(seats) } else { HashMap::new() };
+        let rank = |seat: &Seat| (Reverse(counts.get(&seat.from)), seat.rank());
+        idle.min_by_key(|(_, seat)| rank(seat)).map(|(number, _)| *number)
     }
+}
+
+/// Returns the number of places of each address.
+fn counts(seats: &HashMap<u64, Arc<Seat>>) -> HashMap<IpAddr, usize> {
+    let mut counts = HashMap::new();
+    seats.values().for_each(|seat| *counts.entry(seat.from).or_default() += 1);
+    counts
 }
 
 /// Chooses a connection to close in favour of a new one from the address `from`. Finds the address with the most
 /// connections, and returns the id of its least useful one. Returns `None` unless that address has at least two
 /// connections more than `from`.
 fn of_the_largest(seats: &HashMap<u64, Arc<Seat>>, from: IpAddr) -> Option<u64> {
-    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-    seats.values().for_each(|seat| *counts.entry(seat.from).or_default() += 1);
+    let counts = counts(seats);
     let own = counts.get(&from).copied().unwrap_or_default();
     let (largest, most) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     // A connection of the address `largest` is evicted only if that address has at least two more connections than

@@ -8,7 +8,7 @@ use aklight_common::BrokerId;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{BrokerStatus, Fault, Faults, Pulse};
+use crate::cluster::{BrokerStatus, Fault, Faults, Pulse, short_name};
 use crate::costly::Costly;
 use crate::events::Events;
 use crate::partition::Partitions;
@@ -90,6 +90,12 @@ impl Store {
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
         self.pulse.own()
+    }
+
+    /// Returns the cluster's name, which is not a secret: the first digits of its id.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        short_name(&self.peers.cluster())
     }
 
     /// Returns the HTTP addresses of the cluster's brokers, and the address at which clients reach this broker.

@@ -135,6 +135,21 @@ impl Access {
         self.put("change", self.caller.edit(kind, name, edit).await?, &summary).await
     }
 
+    /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
+    ///
+    /// # Errors
+    /// As [`Self::edit_account`].
+    pub async fn renew_key(
+        &self,
+        id: &str,
+        edit: AccountEdit,
+    ) -> Result<(Account, String), StoreError> {
+        let summary = edit.summary();
+        self.before_changing().await?;
+        let (change, key) = self.caller.renew_key(id, edit).await?;
+        Ok((self.put("renew", change, &summary).await?, key))
+    }
+
     /// Changes the caller's own password. The caller must come from [`Store::log_in`].
     ///
     /// # Errors

@@ -70,6 +70,15 @@ impl Access {
         writer::check_producer(&self.caller, id)
     }
 
+    /// Checks that the caller may write to a topic. A [`Writer`] checks this too. A door calls it to refuse a request
+    /// before any part of it is carried out.
+    ///
+    /// # Errors
+    /// When the caller lacks the right.
+    pub fn check_writing(&self, topic: &str) -> Result<(), StoreError> {
+        writer::check_topic_of(&self.caller, topic)
+    }
+
     fn check_consumer(&self, id: &str) -> Result<(), StoreError> {
         let (action, needs) =
             (format_args!("use the consumer id {id}"), format_args!("consumer {id}"));

@@ -2,19 +2,19 @@
 //!
 //! Requests and replies are JSON. A reply is `{"done": "…"}` or `{"error": "…"}` (see `problem`).
 
+use aklight_auth::Denial;
 use aklight_common::BrokerId;
-use aklight_store::{Access, Change};
-use axum::extract::DefaultBodyLimit;
+use aklight_store::{Access, Change, StoreError};
+use axum::Json;
+use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::guard::{BODY_BYTES_MAX, Body, read_json};
+use super::Visitor;
+use super::body::read_json;
 use super::problem::Problem;
-use super::{Started, Visitor};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -52,68 +52,63 @@ struct Break {
     ms: Option<u64>,
 }
 
-pub(super) fn routes(started: Started) -> Router {
-    Router::new().route("/cluster", get(status)).with_state(started)
-}
-
-/// Returns the routes that change the cluster. Such a request may take long, because it waits for other brokers.
-pub(super) fn orders(started: Started) -> Router {
-    Router::new()
-        .route("/cluster/add", post(add))
-        .route("/cluster/remove", post(remove))
-        .route("/cluster/replace", post(replace))
-        .route("/cluster/transfer-leader", post(transfer_leader))
-        .route("/fault", post(fault))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(started)
-}
-
-async fn status(Visitor(store): Visitor) -> Response {
+pub(super) async fn status(Visitor(store): Visitor) -> Response {
     Json(store.cluster()).into_response()
 }
 
 async fn change(store: Access, change: Change) -> Result<Response, Problem> {
-    Ok(Json(json!({ "done": store.change(change).await? })).into_response())
+    let action = change.to_string();
+    match store.change(change).await {
+        // The broker's settings have refused this, not the caller's rights, so the store has not recorded it.
+        Err(StoreError::Forbidden(text)) => {
+            Err(store.caller().refuse(&action, Denial::Forbidden(text)).into())
+        }
+        done => Ok(Json(json!({ "done": done? })).into_response()),
+    }
 }
 
-async fn add(Visitor(store): Visitor, headers: HeaderMap, body: Body) -> Result<Response, Problem> {
-    let Add { id, peer } = read_json(&headers, body)?;
+pub(super) async fn add(
+    Visitor(store): Visitor,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let Add { id, peer } = read_json(&headers, &body)?;
     change(store, Change::AddBroker { broker: BrokerId(id), peer }).await
 }
 
-async fn remove(
+pub(super) async fn remove(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let Remove { id } = read_json(&headers, body)?;
+    let Remove { id } = read_json(&headers, &body)?;
     change(store, Change::RemoveBroker(BrokerId(id))).await
 }
 
-async fn replace(
+pub(super) async fn replace(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let Replace { dead, id, peer } = read_json(&headers, body)?;
+    let Replace { dead, id, peer } = read_json(&headers, &body)?;
     let (dead, broker) = (BrokerId(dead), BrokerId(id));
     change(store, Change::ReplaceBroker { dead, broker, peer }).await
 }
 
-async fn transfer_leader(
+pub(super) async fn transfer_leader(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let TransferLeader { group, to } = read_json(&headers, body)?;
+    let TransferLeader { group, to } = read_json(&headers, &body)?;
     change(store, Change::TransferLeader { group, to: BrokerId(to) }).await
 }
 
-async fn fault(
+pub(super) async fn fault(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let Break { broker, fault, ms } = read_json(&headers, body)?;
+    let Break { broker, fault, ms } = read_json(&headers, &body)?;
     change(store, Change::Break { broker: BrokerId(broker), fault, ms }).await
 }

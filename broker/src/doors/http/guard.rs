@@ -10,9 +10,9 @@
 //!   broker. The second case is needed because a reverse proxy may replace the `Host`.
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are refused. The broker accepts
-//!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, and
-//!   the names in `--http-hosts`.
-//! - A POST must be JSON ([`read_json`]), because a page can send a form or a text to any address without a
+//!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, the
+//!   names in `--http-hosts`, and the host of `--public-url`.
+//! - A POST must be JSON (see `body`), because a page can send a form or a text to any address without a
 //!   preflight request. The exception is a custom metric, which scripts may send as a bare number. Browsers
 //!   send the `Origin` with such a request too, so a page of another site is still refused.
 //!
@@ -20,23 +20,15 @@
 //! exempt from the checks, because they contain no data. So the page loads even if its requests for data are refused,
 //! and can show the reason.
 //!
-//! This is not authentication. Every client that can connect to the port may read and change data.
+//! The checks apply to logins, and to GET requests too. A browser adds the cookie of a session to the requests of every
+//! page on the same host, whatever its port, so `SameSite=Strict` alone does not keep other local programs out.
 
 use std::net::IpAddr;
 
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, StatusCode, header};
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
-use serde::de::DeserializeOwned;
+use aklight_common::tls::BROKER_NAME;
+use axum::http::{HeaderMap, HeaderName, header};
 
 use super::{Started, problem::Problem};
-
-/// The maximum length of a request's body in bytes. This is enough, because a body contains only a few
-/// numbers, names and a reason text.
-pub(super) const BODY_BYTES_MAX: usize = 4096;
 
 /// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's
 /// `.internal`, and `.lan` and `.home`, which routers use and the public DNS does not have.
@@ -44,28 +36,23 @@ const PRIVATE_DOMAINS: [&str; 6] =
     [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
 
 /// Knows the host names under which requests are accepted.
-#[derive(Clone)]
 pub(super) struct Guard {
-    pub(super) started: Started,
+    started: Started,
     /// Additional names of this broker, as the user wrote them.
-    pub(super) hosts: Vec<String>,
-}
-
-/// The body of a request, or the reason why it cannot be read.
-pub(super) type Body = Result<Bytes, BytesRejection>;
-
-/// Passes an allowed request to the next handler. Replies to any other request with the reason for its
-/// refusal.
-pub(super) async fn check(State(guard): State<Guard>, request: Request, next: Next) -> Response {
-    match guard.judge(request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err(problem) => problem.into_response(),
-    }
+    hosts: Vec<String>,
+    /// The host and port of `--public-url`.
+    public: Option<String>,
 }
 
 impl Guard {
+    /// Creates a guard that also accepts the names in `hosts`, and the host of `public_url`.
+    pub(super) fn new(started: Started, hosts: &[String], public_url: Option<&str>) -> Self {
+        let public = public_url.and_then(|url| url.split_once("://")?.1.split('/').next());
+        Self { started, hosts: hosts.to_vec(), public: public.map(str::to_owned) }
+    }
+
     /// Checks whether a request may read and change data. If not, returns the reason.
-    fn judge(&self, headers: &HeaderMap) -> Result<(), Problem> {
+    pub(super) fn judge(&self, headers: &HeaderMap) -> Result<(), Problem> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let host = text(header::HOST).unwrap_or_default();
         let site = text(HeaderName::from_static("sec-fetch-site"));
@@ -76,10 +63,16 @@ impl Guard {
             let from = origin.split_once("://").map_or("", |(_, from)| from);
             let name = name_of(from);
             // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So two other kinds of origin are
-            // accepted. The first is a name listed in `--http-hosts`. The second is a name that no attacker can own
-            // (`knows`); it is accepted only if `Sec-Fetch-Site` confirms that the request is not from another site.
+            // accepted. The first is `--public-url`, or a name listed in `--http-hosts`. The second is a name that no
+            // attacker can own (`knows`); it is accepted only if `Sec-Fetch-Site` confirms that the request is not from
+            // another site.
+            // A request with a cookie is not accepted from another port of a listed name, which is another program.
+            let is_other_port = headers.contains_key(header::COOKIE)
+                && name_of(host) != host
+                && name_of(host).eq_ignore_ascii_case(name);
             let is_own = from.eq_ignore_ascii_case(host)
-                || self.is_named(name)
+                || self.public.as_ref().is_some_and(|public| from.eq_ignore_ascii_case(public))
+                || self.is_named(name) && !is_other_port
                 || site.is_some() && self.knows(name);
             if from.is_empty() || !is_own {
                 return Err(Problem::forbidden(format!(
@@ -104,6 +97,8 @@ impl Guard {
         !name.contains('.')
             || name.parse::<IpAddr>().is_ok()
             || PRIVATE_DOMAINS.iter().any(|domain| lower.ends_with(domain))
+            || lower == BROKER_NAME
+            || self.public.as_deref().is_some_and(is_own)
             || self.is_named(name)
             || (self.started.get())
                 .is_some_and(|store| store.addresses().iter().any(|address| is_own(address)))
@@ -123,31 +118,18 @@ fn name_of(host: &str) -> &str {
     host.rsplit_once(':').map_or(host, |(name, _)| name)
 }
 
-/// Reads a body of JSON.
-pub(super) fn read_json<T: DeserializeOwned>(
-    headers: &HeaderMap,
-    body: Body,
-) -> Result<T, Problem> {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    if !kind.eq_ignore_ascii_case("application/json") {
-        return Err(Problem {
-            status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            text: "send JSON, with the header Content-Type: application/json".to_owned(),
-        });
-    }
-    let body = body.map_err(|_| {
-        Problem::nonsense(format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete"))
-    })?;
-    serde_json::from_slice(&body).map_err(|error| Problem::nonsense(error.to_string()))
-}
-
 #[cfg(test)]
 mod tests {
+    use axum::http::StatusCode;
+
     use super::*;
 
     fn status(headers: &[(&'static str, &str)]) -> Option<StatusCode> {
-        let guard = Guard { started: Started::default(), hosts: vec!["mon.example.com".into()] };
+        let guard = Guard::new(
+            Started::default(),
+            &["mon.example.com".into()],
+            Some("http://localhost:7070"),
+        );
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, value.parse().expect("a header"));
@@ -186,6 +168,13 @@ mod tests {
         {
             assert_eq!(status(&[host, ("sec-fetch-site", site)]).is_some(), refused, "{site}");
         }
+    }
+
+    #[test]
+    fn a_cookie_is_not_accepted_from_another_port() {
+        let (host, cookie) = (("host", "mon.example.com:7070"), ("cookie", "aklight_a=b"));
+        assert!(status(&[host, cookie, ("origin", "http://mon.example.com:3000")]).is_some());
+        assert_eq!(status(&[host, cookie, ("origin", "http://mon.example.com:7070")]), None);
     }
 
     #[test]

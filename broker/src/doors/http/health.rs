@@ -1,34 +1,17 @@
 //! Replies to health checks, and shows the latest events.
 
-use std::sync::Arc;
-
-use aklight_store::events::{Event, Events};
+use aklight_store::events::Event;
+use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::{Started, starting};
-
-/// Returns the routes for health checks.
-pub(super) fn routes(started: Started) -> Router {
-    Router::new()
-        .route("/livez", get(|| async { "alive\n" }))
-        .route("/readyz", get(ready))
-        .with_state(started)
-}
-
-/// Returns the route that shows the latest events.
-pub(super) fn events(events: Arc<Events>) -> Router {
-    Router::new().route("/debug/events", get(recent)).with_state(events)
-}
+use super::Shared;
 
 /// An event as it is shown; `at` is RFC 3339, UTC.
 #[derive(Serialize)]
-struct ShownEvent {
+pub(super) struct ShownEvent {
     at: String,
     level: &'static str,
     kind: &'static str,
@@ -48,16 +31,30 @@ impl From<Event> for ShownEvent {
     }
 }
 
-async fn ready(State(started): State<Started>) -> Response {
-    let Some(store) = started.get() else { return starting() };
-    let obstacles = store.obstacles();
-    if obstacles.is_empty() {
-        return "ready\n".into_response();
-    }
-    let text = obstacles.join("\n") + "\n";
-    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+pub(super) async fn alive() -> &'static str {
+    "alive\n"
 }
 
-async fn recent(State(events): State<Arc<Events>>) -> Json<Vec<ShownEvent>> {
-    Json(events.recent().into_iter().map(ShownEvent::from).collect())
+pub(super) async fn ready(State(shared): State<Shared>) -> (StatusCode, String) {
+    let starting = "this broker is starting: /debug/events says what it waits for";
+    let (status, mut text) = match shared.started.get().map(|store| store.obstacles()) {
+        None => (StatusCode::SERVICE_UNAVAILABLE, starting.to_owned()),
+        Some(obstacles) if obstacles.is_empty() => (StatusCode::OK, "ready".to_owned()),
+        Some(obstacles) if shared.gate.is_open() => {
+            (StatusCode::SERVICE_UNAVAILABLE, obstacles.join("\n"))
+        }
+        // Everybody may ask, and an obstacle may name files and offsets.
+        Some(_) => {
+            let text = "not ready: /cluster and /debug/events say why, with a key or a login";
+            (StatusCode::SERVICE_UNAVAILABLE, text.to_owned())
+        }
+    };
+    if shared.config.is_insecure {
+        text += "\ninsecure: this broker was started with --insecure, so every client may read and change everything";
+    }
+    (status, text + "\n")
+}
+
+pub(super) async fn events(State(shared): State<Shared>) -> Json<Vec<ShownEvent>> {
+    Json(shared.events.recent().into_iter().map(ShownEvent::from).collect())
 }

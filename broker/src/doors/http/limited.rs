@@ -1,10 +1,14 @@
 //! Limits the number of HTTP connections, and how long each may last.
 //!
-//! At most [`REQUESTS_MAX`] connections are open. Event streams are counted separately. When the limit is
-//! reached, a new connection replaces one whose client is idle, sends slowly or does not read its reply
-//! ([`Places`]).
+//! Each kind of client has its own places ([`Places`]), so that strangers cannot take those of known callers:
 //!
-//! Only a few slow requests of each kind run at the same time ([`wait_turn`]). Even all kinds together cannot occupy
+//! - A new connection is one of at most [`STRANGERS_MAX`]. The connections of an open broker stay there.
+//! - A connection that has shown a valid credential moves to the [`KNOWN_MAX`] places of known callers.
+//! - An event stream moves to the [`STREAMS_MAX`] places of streams.
+//!
+//! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its reply.
+//!
+//! Only a few slow requests of each kind run at the same time ([`Turns`]). Even all kinds together cannot occupy
 //! all connections, so health checks are always answered.
 //!
 //! A connection is closed after [`CONNECTION_MAX`], even if it is active, unless it is an event stream. For
@@ -13,35 +17,43 @@
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
-use axum::extract::{ConnectInfo, Request, State};
-use axum::middleware::Next;
+use aklight_auth::{Caller, CountedConnection, Denial};
+use aklight_common::clock::SharedClock;
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::guard::BODY_BYTES_MAX;
 use super::problem::Problem;
 use crate::places::{Noting, Place, Places};
 
-/// The maximum number of HTTP connections at once, not counting event streams (`/api/live`). This is enough for a
+/// The maximum number of connections that have not shown a valid credential. On an open broker this is enough for a
 /// metrics scraper, a health check and a few users.
-pub(super) const REQUESTS_MAX: usize = 64;
+pub(super) const STRANGERS_MAX: usize = 64;
+
+/// The maximum number of connections of known callers, not counting event streams. A browser opens up to six.
+pub(super) const KNOWN_MAX: usize = 256;
 
 /// The maximum number of event streams (`/api/live`) at once.
 pub(super) const STREAMS_MAX: usize = 32;
 
 /// The maximum number of HTTP connections at once, including event streams (`/api/live`).
-pub const CONNECTIONS_MAX: usize = REQUESTS_MAX + STREAMS_MAX;
+pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX;
+
+/// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
+pub(super) const HEAD_BYTES_MAX: usize = 8192;
+
+/// How long the broker waits for the head of a request. A scraper that asks every 15 seconds keeps its connection.
+pub(super) const HEAD_WAIT: Duration = Duration::from_secs(20);
 
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
 /// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
@@ -62,59 +74,122 @@ pub(super) struct LimitedConnection<S> {
 
 /// The part of a connection's state that is available to request handlers.
 #[derive(Clone)]
-pub(super) struct Lease {
-    place: Arc<Place>,
-    is_stream: Arc<AtomicBool>,
+pub(crate) struct Lease {
+    /// Whether the connection is encrypted.
+    pub(super) is_tls: bool,
+    held: Arc<Held>,
+}
+
+struct Held {
+    /// The place that the connection got when it was accepted.
+    first: Arc<Place>,
+    /// The place among those of known callers, once the connection has moved there.
+    known: OnceLock<Arc<Place>>,
+    /// The account whose limit of connections this one counts towards. A proxy may use it for several in turn.
+    counted: Mutex<Option<(String, CountedConnection)>>,
+    is_stream: AtomicBool,
 }
 
 impl Lease {
-    /// Returns the address of the client.
-    pub(super) fn from(&self) -> IpAddr {
-        self.place.from()
+    fn place(&self) -> &Arc<Place> {
+        self.held.known.get().unwrap_or(&self.held.first)
     }
 
-    /// Turns the connection into an event stream, which does not count towards [`REQUESTS_MAX`].
+    /// Returns the address of the client.
+    pub(super) fn from(&self) -> IpAddr {
+        self.place().from()
+    }
+
+    /// Counts the connection towards the limit of the caller's account, and moves it to the places in `known`. If all
+    /// of them are in use, the connection keeps the place that it has.
+    pub(super) fn admit(&self, caller: &Caller, known: &Arc<Places>) -> Result<(), Denial> {
+        let Some(name) = caller.account_name() else { return Ok(()) };
+        let Held { first, counted, .. } = &*self.held;
+        let mut counted = counted.lock();
+        if counted.as_ref().is_none_or(|(counted, _)| counted != name) {
+            *counted = Some((name.to_owned(), caller.connect()?));
+        }
+        if self.held.known.get().is_none()
+            && let Some(place) = known.take(self.from())
+        {
+            first.give_back();
+            // A connection that was evicted just now must end, because only a few evicted ones may be open.
+            if !first.lost().is_cancelled() {
+                place.serve(false);
+                self.held.known.get_or_init(|| Arc::new(place));
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns the connection into an event stream, which has a place of its own.
     pub(super) fn extend(&self) {
-        self.is_stream.store(true, Ordering::Relaxed);
-        self.place.give_back();
+        self.held.is_stream.store(true, Ordering::Relaxed);
+        self.place().give_back();
     }
 }
 
-/// Waits until the number of running requests of this kind is below its limit, and then answers the request. Used for
-/// requests that may take long.
-pub(super) async fn wait_turn(
-    State(places): State<Arc<Places>>,
-    ConnectInfo(lease): ConnectInfo<Lease>,
-    request: Request,
-    next: Next,
-) -> Response {
-    // The body is read first, and only then does the request count towards the limit for its kind. Otherwise,
-    // a client that sends slowly would keep the requests of other clients waiting.
-    let (head, body) = request.into_parts();
-    let Ok(body) = to_bytes(body, BODY_BYTES_MAX).await else {
-        let text = format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete");
-        return Problem::nonsense(text).into_response();
-    };
-    let busy = || {
-        Problem::passing("too many requests at the moment: try again, or ask another broker")
-            .into_response()
-    };
-    // While the request waits, the broker may evict its connection to make room for another client
-    // (`lease.place.lost()`). The request must then be ended here, because the HTTP library (hyper) notices an eviction
-    // only when it uses the socket. It does not use the socket until it has handled the requests already received.
-    let place = tokio::select! {
-        place = places.wait(lease.from()) => place,
-        () = sleep(TURN_WAIT) => return busy(),
-        () = lease.place.lost().cancelled() => return busy(),
-    };
-    lease.place.serve(true);
-    let answer = tokio::select! {
-        answer = next.run(Request::from_parts(head, Body::from(body))) => answer,
-        () = place.lost().cancelled() => busy(),
-        () = lease.place.lost().cancelled() => busy(),
-    };
-    lease.place.serve(false);
-    answer
+/// A kind of request that may take long.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Turn {
+    /// Requests for records. The web page sends several of them at once.
+    Questions,
+    /// Changes of the cluster. Some of them may be waiting for a broker that does not reply.
+    Orders,
+    Scrapes,
+    /// Requests of known callers about accounts and sessions.
+    Accounts,
+    /// Logins with a password or a link. Every stranger can send them, so no other kind shares their turns.
+    Logins,
+}
+
+/// The maximum number of concurrent requests of each kind, in the order of [`Turn`].
+const TURNS_MAX: [usize; 5] = [32, 8, 8, 8, 4];
+
+const _: () = {
+    let [questions, orders, scrapes, accounts, logins] = TURNS_MAX;
+    assert!(questions + orders + scrapes + accounts + logins < STRANGERS_MAX);
+};
+
+/// Limits how many requests of each kind run at the same time.
+pub(super) struct Turns([Arc<Places>; TURNS_MAX.len()]);
+
+impl Turns {
+    pub(super) fn new(clock: &SharedClock) -> Self {
+        Self(TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())))
+    }
+
+    /// Waits until the number of running requests of this kind is below its limit, and then answers the request. Its
+    /// body must have been read. Otherwise, a client that sends slowly would keep the requests of others waiting.
+    pub(super) async fn run(
+        &self,
+        turn: Option<Turn>,
+        lease: &Lease,
+        answer: impl Future<Output = Response>,
+    ) -> Response {
+        let Some(turn) = turn else { return answer.await };
+        let busy = || {
+            Problem::passing("too many requests at the moment: try again, or ask another broker")
+                .into_response()
+        };
+        // While the request waits, the broker may evict its connection to make room for another client. The request
+        // must then be ended here, because the HTTP library (hyper) notices an eviction only when it uses the socket.
+        // It does not use the socket until it has handled the requests already received.
+        let connection = lease.place();
+        let place = tokio::select! {
+            place = self.0[turn as usize].wait(lease.from()) => place,
+            () = sleep(TURN_WAIT) => return busy(),
+            () = connection.lost().cancelled() => return busy(),
+        };
+        connection.serve(true);
+        let answer = tokio::select! {
+            answer = answer => answer,
+            () = place.lost().cancelled() => busy(),
+            () = connection.lost().cancelled() => busy(),
+        };
+        connection.serve(false);
+        answer
+    }
 }
 
 /// Accepts the next connection, and reserves one of the limited connection slots (`places`) for it.
@@ -132,18 +207,25 @@ pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> 
 }
 
 impl<S> LimitedConnection<S> {
-    pub(super) fn new(socket: S, place: Arc<Place>) -> Self {
+    pub(super) fn new(socket: S, place: Arc<Place>, is_tls: bool) -> Self {
+        let (known, counted, is_stream) = Default::default();
+        let held = Arc::new(Held { first: place.clone(), known, counted, is_stream });
         Self {
             lost: Box::pin(place.lost().clone().cancelled_owned()),
-            socket: Noting { under: socket, place: place.clone() },
+            socket: Noting { under: socket, place },
             time_is_up: Box::pin(sleep(CONNECTION_MAX)),
-            lease: Lease { place, is_stream: Arc::default() },
+            lease: Lease { is_tls, held },
         }
     }
 
     /// Fails when the connection has lasted too long, or when the broker evicts it to make room for another one.
     /// Otherwise, makes sure that the current task is woken when either happens.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let place = self.lease.place();
+        if !Arc::ptr_eq(place, &self.socket.place) {
+            self.lost.set(place.lost().clone().cancelled_owned());
+            self.socket.place = place.clone();
+        }
         let is_over = self.time_is_up.as_mut().poll(context).is_ready()
             || self.lost.as_mut().poll(context).is_ready();
         if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
@@ -169,7 +251,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
     ) -> Poll<io::Result<usize>> {
         self.check(context)?;
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        if written.is_ready() && self.lease.is_stream.load(Ordering::Relaxed) {
+        if written.is_ready() && self.lease.held.is_stream.load(Ordering::Relaxed) {
             self.time_is_up.set(sleep(CONNECTION_MAX));
         }
         written

@@ -5,14 +5,18 @@
 //! - `/metrics`: `metrics`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and what people do about alerts: `api`
+//! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `/`, `/page/…`: the web page: `page`
 //! - `/openapi.json`: the description of all of these
 //!
-//! The `guard` checks every request that reads or changes data. `/livez`, `/readyz`, the page's own files and the
-//! description are open to every client.
+//! The table in `routes` lists every route, and what it needs of a client. `admission` checks that before a handler runs.
 
+mod admission;
 mod api;
+mod auth;
+mod body;
 mod cluster;
+mod credential;
 mod guard;
 mod health;
 mod limited;
@@ -20,26 +24,24 @@ mod metrics;
 mod page;
 mod plain;
 mod problem;
+mod routes;
 
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aklight_auth::{Attempt, Credential, Gate};
+use aklight_auth::{Attempt, Caller, Denial, Gate};
 use aklight_common::clock::SharedClock;
+use aklight_store::events::Events;
 use aklight_store::{Access, Store, Telemetry};
 use axum::Router;
-use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
+use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -49,53 +51,68 @@ use tokio_util::task::TaskTracker;
 use crate::config::HttpConfig;
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
+use api::Api;
 use guard::Guard;
-use limited::{Lease, LimitedConnection};
+use limited::{Lease, LimitedConnection, Turns};
+use metrics::Metrics;
 use problem::Problem;
 
+pub use admission::Needs;
 pub use limited::CONNECTIONS_MAX;
+pub use routes::{Route, routes};
 
 /// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
 /// before the store.
 pub type Started = Arc<OnceLock<Arc<Store>>>;
 
-/// A handle to the store that acts on behalf of the client of this request.
-struct Visitor(Access);
+/// The state that all requests share.
+pub(crate) struct Common {
+    started: Started,
+    gate: Arc<Gate>,
+    config: HttpConfig,
+    guard: Guard,
+    /// The places of the connections of known callers.
+    known: Arc<Places>,
+    turns: Turns,
+    events: Arc<Events>,
+    api: Api,
+    metrics: Metrics,
+}
 
-impl<S: Send + Sync> FromRequestParts<S> for Visitor
-where
-    Started: FromRef<S>,
-{
-    type Rejection = Problem;
+type Shared = Arc<Common>;
 
-    async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let started = Started::from_ref(state);
-        let store = started.get().ok_or_else(Problem::starting)?;
-        let ConnectInfo(lease) = ConnectInfo::<Lease>::from_request_parts(request, state)
-            .await
-            .map_err(|_| Problem::passing("the connection has no address"))?;
-        let attempt = Attempt { credential: Credential::None, from: lease.from(), action: "HTTP" };
-        Ok(Self(
-            store.access(store.admit(&attempt).await.map_err(aklight_store::StoreError::from)?),
-        ))
+impl Common {
+    fn store(&self) -> Result<&Arc<Store>, Problem> {
+        self.started.get().ok_or_else(Problem::starting)
+    }
+
+    /// Admits a client. While the store is starting, the gate decides with the accounts that it has.
+    async fn admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
+        match self.started.get() {
+            Some(store) => store.admit(attempt).await,
+            None => self.gate.admit(attempt),
+        }
+    }
+
+    /// Whether the client's browser uses TLS, to this broker or to a proxy in front of it.
+    fn is_https(&self, lease: &Lease) -> bool {
+        lease.is_tls || self.config.public_url.as_ref().is_some_and(|url| url.starts_with("https:"))
     }
 }
 
-/// The maximum number of concurrent requests for records, including requests that are waiting. The web page
-/// sends several such requests at once.
-const QUESTIONS_MAX: usize = 32;
+/// A handle to the store that acts on behalf of the client of this request.
+pub(crate) struct Visitor(Access);
 
-/// The maximum number of concurrent requests that change the cluster. Some of them may be waiting for a broker that
-/// does not reply.
-const ORDERS_MAX: usize = 8;
+impl FromRequestParts<Shared> for Visitor {
+    type Rejection = Problem;
 
-/// The maximum number of scrapes at once.
-const SCRAPES_MAX: usize = 8;
-
-const _: () = assert!(QUESTIONS_MAX + ORDERS_MAX + SCRAPES_MAX < limited::REQUESTS_MAX);
-
-/// The OpenAPI description of this interface.
-const DESCRIPTION: &str = include_str!("openapi.json");
+    async fn from_request_parts(request: &mut Parts, shared: &Shared) -> Result<Self, Problem> {
+        // Only `admission` adds a caller. So a route that needs no credential cannot reach the store.
+        let caller = request.extensions.get::<Caller>().cloned();
+        let caller = caller.ok_or_else(|| Problem::forbidden("this route has no caller"))?;
+        Ok(Self(shared.store()?.access(caller)))
+    }
+}
 
 /// The state that all HTTP connections share.
 #[derive(Clone)]
@@ -117,26 +134,24 @@ impl HttpDoor {
         stopping: CancellationToken,
         gate: Arc<Gate>,
     ) -> Self {
-        let plain = config.requires_tls.then(|| plain::routes(health::routes(store.clone()), gate));
-        let guard = Guard { started: store.clone(), hosts: config.hosts };
-        let few = |max| {
-            let places = Places::new(max, Duration::ZERO, clock.clone());
-            from_fn_with_state(places, limited::wait_turn)
-        };
-        let scrapes = metrics::routes(store.clone(), &telemetry.stats, config.metric_names);
-        let guarded = api::routes(store.clone(), clock.clone())
-            .layer(few(QUESTIONS_MAX))
-            .merge(cluster::routes(store.clone()))
-            .merge(cluster::orders(store.clone()).layer(few(ORDERS_MAX)))
-            .merge(health::events(telemetry.events))
-            .merge(scrapes.layer(few(SCRAPES_MAX)))
-            .layer(from_fn_with_state(guard, guard::check));
-        let router = guarded
-            .merge(health::routes(store))
-            .merge(page::routes())
-            .route("/openapi.json", get(description));
-        // `with_state` prepares the routes once, so that this is not done for each request.
-        Self { router: router.with_state(()), plain, stopping }
+        let shared = Arc::new(Common {
+            guard: Guard::new(store.clone(), &config.hosts, config.public_url.as_deref()),
+            known: Places::new(limited::KNOWN_MAX, Duration::ZERO, clock.clone()),
+            turns: Turns::new(&clock),
+            api: Api::new(clock),
+            metrics: Metrics::new(&telemetry.stats, config.metric_names),
+            events: telemetry.events,
+            started: store,
+            gate: gate.clone(),
+            config,
+        });
+        let plain = shared.config.requires_tls.then(|| {
+            plain::routes(
+                routes::router(&shared, |path| matches!(path, "/livez" | "/readyz")),
+                gate,
+            )
+        });
+        Self { router: routes::router(&shared, |_| true), plain, stopping }
     }
 }
 
@@ -147,7 +162,7 @@ pub async fn serve(
     door: HttpDoor,
     clock: SharedClock,
 ) {
-    let places = Places::new(limited::REQUESTS_MAX, Duration::ZERO, clock);
+    let places = Places::for_strangers(limited::STRANGERS_MAX, clock);
     let connections = TaskTracker::new();
     while let Some((socket, place)) =
         door.stopping.run_until_cancelled(limited::accept(&mut listener, &places)).await
@@ -184,26 +199,19 @@ pub async fn converse(
     is_tls: bool,
 ) -> io::Result<()> {
     let router = door.plain.filter(|_| !is_tls).unwrap_or(door.router);
-    let socket = LimitedConnection::new(tokio::io::join(reading, writing), place);
+    let socket = LimitedConnection::new(tokio::io::join(reading, writing), place, is_tls);
     let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(lease.clone()));
         routes.call(request)
     });
-    let mut connection =
-        pin!(http1::Builder::new().serve_connection(TokioIo::new(socket), service));
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(limited::HEAD_BYTES_MAX).max_header_size(limited::HEAD_BYTES_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(limited::HEAD_WAIT);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     if let Some(ended) = door.stopping.run_until_cancelled(connection.as_mut()).await {
         return ended.map_err(io::Error::other);
     }
     connection.as_mut().graceful_shutdown();
     connection.await.map_err(io::Error::other)
-}
-
-async fn description() -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION).into_response()
-}
-
-fn starting() -> Response {
-    let text = "this broker is starting: /debug/events says what it waits for\n";
-    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }

@@ -13,11 +13,9 @@
 use std::sync::LazyLock;
 
 use aklight_common::metrics::Metric;
-use axum::Router;
 use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -102,15 +100,11 @@ pub(super) fn version() -> String {
     format!("{sum:08x}")
 }
 
-pub(super) fn routes() -> Router {
-    Router::new().route("/", get(index)).route("/page/{name}", get(asset))
-}
-
-async fn index(headers: HeaderMap) -> Response {
+pub(super) async fn index(headers: HeaderMap) -> Response {
     INDEX.answer(&headers)
 }
 
-async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
+pub(super) async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
     match assets().find(|asset| asset.name == name) {
         Some(asset) => asset.answer(&headers),
         None => (StatusCode::NOT_FOUND, "the page has no such file\n").into_response(),

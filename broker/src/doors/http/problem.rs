@@ -1,36 +1,59 @@
 //! The error reply to an HTTP request: `{"error": "…"}` and a status.
 //!
-//! The status is 400 if the request is invalid, 403 if it is not allowed here, 404 if the thing does not exist, 409 if
-//! the present state of the cluster does not allow the request, 415 if the body is not JSON, 500 if this broker is
-//! broken, and 503 if the client should try again.
+//! The status is 400 if the request is invalid, 401 if its credential is missing or not valid, 403 if it is not allowed,
+//! 404 if the thing does not exist, 409 if the present state of the cluster does not allow the request, 415 if the body
+//! is not JSON, 429 if the caller has reached a limit, 500 if this broker is broken, and 503 if the client should try
+//! again.
 
+use std::time::Duration;
+
+use aklight_auth::Denial;
 use aklight_store::StoreError;
 use axum::Json;
-use axum::http::StatusCode;
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
 /// The reason why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     pub(super) status: StatusCode,
     pub(super) text: String,
+    /// The time after which the client may try again, if it is known.
+    wait: Option<Duration>,
 }
 
 impl Problem {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
+        Self { status, text: text.into(), wait: None }
+    }
+
+    /// Returns a reply with the status and the headers of this error, and with another body.
+    pub(super) fn with_body(&self, body: impl IntoResponse) -> Response {
+        let mut answer = (self.status, body).into_response();
+        let headers = answer.headers_mut();
+        if self.status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(wait) = self.wait {
+            headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
+        }
+        answer
+    }
+
     /// Creates the error for an invalid request.
     pub(super) fn nonsense(text: impl Into<String>) -> Self {
-        Self { status: StatusCode::BAD_REQUEST, text: text.into() }
+        Self::new(StatusCode::BAD_REQUEST, text)
     }
 
     /// Creates the error for a temporary failure: the request may succeed later.
     pub(super) fn passing(text: impl Into<String>) -> Self {
-        Self { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
     /// Creates the error for a request that the client is not allowed to make.
     pub(super) fn forbidden(text: impl Into<String>) -> Self {
-        Self { status: StatusCode::FORBIDDEN, text: text.into() }
+        Self::new(StatusCode::FORBIDDEN, text)
     }
 
     /// Creates the error for a request that arrives while the broker is still starting.
@@ -48,19 +71,35 @@ impl From<StoreError> for Problem {
                 StatusCode::BAD_REQUEST
             }
             StoreError::NoConsumer(_) => StatusCode::NOT_FOUND,
-            StoreError::Forbidden(_) | StoreError::Denied(_) => StatusCode::FORBIDDEN,
+            StoreError::Denied(denial) => return denial.into(),
+            StoreError::Forbidden(_) => StatusCode::FORBIDDEN,
             StoreError::Refused(_) => StatusCode::CONFLICT,
             StoreError::Busy(_) | StoreError::Unavailable(_) | StoreError::Unknown(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             StoreError::Gap(_) | StoreError::Broken(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self { status, text: error.to_string() }
+        Self::new(status, error.to_string())
+    }
+}
+
+impl From<Denial> for Problem {
+    fn from(denial: Denial) -> Self {
+        let (status, wait) = match denial {
+            Denial::Unauthorized(_) => (StatusCode::UNAUTHORIZED, None),
+            Denial::Forbidden(_) => (StatusCode::FORBIDDEN, None),
+            Denial::TooMany { wait, .. } => (StatusCode::TOO_MANY_REQUESTS, Some(wait)),
+            Denial::Invalid(_) => (StatusCode::BAD_REQUEST, None),
+            Denial::NotFound(_) => (StatusCode::NOT_FOUND, None),
+            Denial::Conflict(_) => (StatusCode::CONFLICT, None),
+            Denial::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, None),
+        };
+        Self { status, text: denial.to_string(), wait }
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        (self.status, Json(json!({ "error": self.text }))).into_response()
+        self.with_body(Json(json!({ "error": self.text })))
     }
 }

@@ -6,22 +6,23 @@
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use axum::Json;
+use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Moment, Visitor};
-use crate::doors::http::guard::{Body, read_json};
+use crate::doors::http::body::read_json;
 use crate::doors::http::problem::Problem;
 
-const TOPIC: &str = "actions/alerts";
+pub(crate) const TOPIC: &str = "actions/alerts";
 const KEY: &[u8] = b"alerts";
 
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
 
-/// The user name that is stored with an action if the request names no user.
+/// The user name that is stored with an action on an open broker, if the request names no user.
 const SOMEBODY: &str = "page";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,14 +133,19 @@ impl Action {
     }
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let mut action: Action = read_json(&headers, body)?;
+    let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
     action.check()?;
+    // An open broker records no action, because it does not know who takes it.
+    if let Some(name) = store.caller().account_name() {
+        name.clone_into(&mut action.by);
+        store.caller().record(&format!("act on alerts: {}", action.told()));
+    }
     let payload = serde_json::to_vec(&action).map_err(|e| Problem::nonsense(e.to_string()))?;
     store.write(TOPIC, KEY, &payload).await?;
     Ok(Json(json!({ "done": action.told() })).into_response())

@@ -7,13 +7,14 @@ use aklight_common::Pattern;
 use aklight_common::wire::command::check_client_id;
 use aklight_store::{Change, StoreError};
 use axum::Json;
+use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::Visitor;
-use crate::doors::http::guard::{Body, read_json};
+use crate::doors::http::body::read_json;
 use crate::doors::http::problem::Problem;
 
 /// The body of the request: `{"producer": "…"}` or `{"consumer": "…"}`.
@@ -26,12 +27,12 @@ enum Forget {
     Consumer(String),
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     Visitor(store): Visitor,
     headers: HeaderMap,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
-    let forget: Forget = read_json(&headers, body)?;
+    let forget: Forget = read_json(&headers, &body)?;
     let (Forget::Producer(name) | Forget::Consumer(name)) = &forget;
     check_client_id(name.as_bytes())
         .map_err(|rule| Problem::nonsense(format!("'{name}' is not a valid name: {rule}")))?;
@@ -50,12 +51,17 @@ pub(super) async fn answer(
             format!("consumers/{name}"),
         ),
     };
+    // The right to write is checked first. Otherwise a consumer could lose its positions and still be shown.
+    store.check_writing(&topic)?;
     if let Forget::Consumer(name) = &forget {
         match store.change(Change::ForgetConsumer(name.clone())).await {
             // It is not an error if the consumer has no stored positions.
             Ok(_) | Err(StoreError::NoConsumer(_)) => {}
             Err(error) => return Err(error.into()),
         }
+    }
+    if store.caller().account_name().is_some() {
+        store.caller().record(&format!("forget {topic}"));
     }
     // The new record says that the machine or consumer is gone, so it must come after that sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.

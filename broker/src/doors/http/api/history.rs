@@ -32,7 +32,7 @@ const STEPS_MAX: u64 = 200_000;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct HistoryQuery {
+pub(crate) struct HistoryQuery {
     r#match: Patterns,
     from: Option<Moment>,
     to: Option<Moment>,
@@ -41,7 +41,7 @@ pub(super) struct HistoryQuery {
     behind: Option<i64>,
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
     asked: Asked<HistoryQuery>,

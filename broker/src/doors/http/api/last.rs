@@ -24,7 +24,7 @@ const TOGETHER: usize = 1000;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LastQuery {
+pub(crate) struct LastQuery {
     r#match: Patterns,
     from: Option<Moment>,
     limit: Option<usize>,
@@ -56,7 +56,7 @@ impl Where {
     }
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
     asked: Asked<LastQuery>,

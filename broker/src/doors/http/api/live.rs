@@ -12,12 +12,14 @@
 //! of the log. If it is too far behind, the broker sends the reason and ends the stream. The browser can then request
 //! the current state and start a new stream. If a browser reads nothing at all, its connection is closed (see
 //! `limited`).
+//!
+//! A stream also ends when its credential expires or is revoked.
 
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_store::Access;
 use aklight_store::reading::Live;
+use aklight_store::{Access, StoreError};
 use axum::extract::{ConnectInfo, State};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
@@ -49,11 +51,11 @@ const BEHIND_MAX: u64 = 50_000;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LiveQuery {
+pub(crate) struct LiveQuery {
     r#match: Patterns,
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -114,6 +116,8 @@ impl Streaming {
                 Step::Read => {}
                 Step::Wait => {
                     tokio::select! {
+                        biased;
+                        denial = self.store.caller().revoked() => return self.cut(&denial.to_string()),
                         () = self.stopping.cancelled() => return self.cut("the broker is stopping"),
                         () = self.place.lost().cancelled() => {
                             return self.cut("your address has more streams than another address, which needed one");
@@ -144,6 +148,8 @@ impl Streaming {
         let mut add = |_, _, record: &Record<'_>| listing.push(record);
         let pushed = match self.store.push(&mut self.live, &mut add) {
             Ok(pushed) => pushed,
+            // The next step ends the stream.
+            Err(StoreError::Denied(_)) => return None,
             Err(error) => return Some(said("gap", &json!({ "error": error.to_string() }))),
         };
         if pushed.more {

@@ -13,13 +13,13 @@
 //! A request may take a tenth of a second of processor time, but the broker's own work has priority. So
 //! records are read on separate threads, and only a few requests read at once.
 
-mod actions;
-mod forget;
-mod history;
-mod last;
-mod live;
-mod own;
-mod records;
+pub(super) mod actions;
+pub(super) mod forget;
+pub(super) mod history;
+pub(super) mod last;
+pub(super) mod live;
+pub(super) mod own;
+pub(super) mod records;
 mod shown;
 
 use std::sync::Arc;
@@ -28,19 +28,16 @@ use std::time::Duration;
 use aklight_common::Pattern;
 use aklight_common::clock::SharedClock;
 use aklight_store::Access;
-use axum::Router;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{DefaultBodyLimit, FromRef, Query};
+use axum::extract::{FromRef, Query};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::guard::BODY_BYTES_MAX;
 use super::limited::STREAMS_MAX;
 use super::problem::Problem;
-use super::{Started, Visitor};
+use super::{Shared, Visitor};
 use crate::places::Places;
 
 /// The maximum number of requests that read the log at the same time. If there were more, people who reload a page
@@ -56,8 +53,7 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// The state that all requests share.
 #[derive(Clone)]
-struct Api {
-    started: Started,
+pub(crate) struct Api {
     questions: Arc<Semaphore>,
     streams: Arc<Places>,
 }
@@ -65,28 +61,18 @@ struct Api {
 /// The parameters of a query, or the reason why they cannot be read.
 type Asked<T> = Result<Query<T>, QueryRejection>;
 
-pub(super) fn routes(started: Started, clock: SharedClock) -> Router {
-    let streams = Places::new(STREAMS_MAX, Duration::ZERO, clock);
-    let api = Api { started, questions: Arc::new(Semaphore::new(QUESTIONS_MAX)), streams };
-    Router::new()
-        .route("/api/last", get(last::answer))
-        .route("/api/history", get(history::answer))
-        .route("/api/records", get(records::answer))
-        .route("/api/live", get(live::answer))
-        .route("/api/alerts/actions", post(actions::answer))
-        .route("/api/forget", post(forget::answer))
-        .route("/metrics/{*topic}", post(own::answer))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(api)
-}
-
-impl FromRef<Api> for Started {
-    fn from_ref(api: &Api) -> Self {
-        api.started.clone()
+impl FromRef<Shared> for Api {
+    fn from_ref(shared: &Shared) -> Self {
+        shared.api.clone()
     }
 }
 
 impl Api {
+    pub(super) fn new(clock: SharedClock) -> Self {
+        let streams = Places::new(STREAMS_MAX, Duration::ZERO, clock);
+        Self { questions: Arc::new(Semaphore::new(QUESTIONS_MAX)), streams }
+    }
+
     /// Replies with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
     /// acknowledged before the request.
     async fn read<F>(&self, store: Access, read: F) -> Result<Response, Problem>
@@ -103,9 +89,7 @@ impl Api {
         });
         let bytes =
             reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
-        let headers =
-            [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-        Ok((headers, bytes).into_response())
+        Ok(([(header::CONTENT_TYPE, "application/json")], bytes).into_response())
     }
 }
 

@@ -5,25 +5,23 @@
 //! `metrics/TOPIC`, like a sample from a producer. If the body contains no time, this broker's time is added.
 
 use aklight_common::topic::check_topic;
+use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::Visitor;
-use crate::doors::http::guard::{BODY_BYTES_MAX, Body};
 use crate::doors::http::problem::Problem;
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     Visitor(store): Visitor,
     Path(name): Path<String>,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Problem> {
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(|error| Problem::nonsense(error.to_string()))?;
-    let body = body.map_err(|_| {
-        Problem::nonsense(format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete"))
-    })?;
+    store.check_writing(&topic)?;
     let sample = sample(&body, store.now_us() / 1000).ok_or_else(|| {
         Problem::nonsense("send a number, as in 42, or an object with a value: {\"value\":42}")
     })?;

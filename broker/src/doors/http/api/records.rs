@@ -42,7 +42,7 @@ const READ_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RecordsQuery {
+pub(crate) struct RecordsQuery {
     r#match: Patterns,
     from: Option<Moment>,
     to: Option<Moment>,
@@ -75,7 +75,7 @@ impl TryFrom<String> for RecordPosition {
     }
 }
 
-pub(super) async fn answer(
+pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
     asked: Asked<RecordsQuery>,

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aklight_auth::Rights;
 use aklight_common::Pattern;
 use aklight_common::metrics::{Metric, VALUE};
 use aklight_common::record::Record;
@@ -28,6 +29,9 @@ const INTERVALS_MISSED: u64 = 3;
 /// time.
 const UNREAD_US: u64 = 3600 * 1_000_000;
 
+/// The topics of the containers' samples.
+pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
+
 /// The known data of one container.
 #[derive(Default)]
 struct Container {
@@ -40,22 +44,29 @@ struct Container {
 /// The name of a producer and the name of a container, as they are written in the topic.
 type Name = (String, String);
 
-/// Returns the newest metrics of all containers in the Prometheus text format.
+/// Returns a pattern, if the rights allow to read any of its topics.
+pub(super) fn readable(rights: &Rights, pattern: &str) -> Option<Pattern> {
+    Pattern::new(pattern).ok().filter(|pattern| !rights.readable(pattern).is_empty())
+}
+
+/// Returns the newest metrics of the containers that the caller may read, in the Prometheus text format.
 pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreError> {
     let now_us = store.now_us();
-    let find = |pattern| {
-        let pattern = Pattern::new(pattern).into_iter().collect::<Vec<_>>();
-        store.newest(&pattern).unwrap_or_default()
+    let rights = store.caller().rights()?;
+    // A caller that may read only the samples gets them without the labels from `info/`. That is not a refusal.
+    let find = |pattern| match readable(&rights, pattern) {
+        Some(pattern) => store.newest(&[pattern]),
+        None => Ok(Vec::new()),
     };
     // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
     // removed days ago. Topics whose newest record is older than `UNREAD_US` are therefore skipped.
-    let mut wanted = find("metrics/docker/+/+/+");
+    let mut wanted = find(SAMPLES)?;
     wanted.retain(|sample| sample.time_us + UNREAD_US > now_us);
     let there: BTreeSet<_> = wanted.iter().filter_map(|sample| name_of(&sample.topic)).collect();
-    let mut infos = find("info/docker/+/+");
+    let mut infos = find("info/docker/+/+")?;
     infos.retain(|info| name_of(&info.topic).is_some_and(|name| there.contains(&name)));
     wanted.append(&mut infos);
-    wanted.append(&mut find("info/docker/+"));
+    wanted.append(&mut find("info/docker/+")?);
     let mut containers: BTreeMap<Name, Container> = BTreeMap::new();
     let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
     let mut look = |_, _, record: &Record<'_>| {

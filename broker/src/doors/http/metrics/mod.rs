@@ -4,6 +4,9 @@
 //! Every broker has copies of all records, so all brokers report the same container values. So a scraper needs the
 //! container values of only one broker.
 //!
+//! The broker's own metrics describe all topics, so they need the right `read #`. A caller with a narrower right gets
+//! only the containers that it may read.
+//!
 //! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
@@ -13,13 +16,13 @@ mod exposition;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
+use aklight_auth::Permission;
+use aklight_common::Pattern;
 use aklight_store::Access;
 use aklight_store::stats::Stats;
-use axum::Router;
-use axum::extract::{FromRef, State};
+use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
@@ -29,7 +32,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::Semaphore;
 
 use super::problem::Problem;
-use super::{Started, Visitor, starting};
+use super::{Shared, Visitor};
 use crate::config::MetricNames;
 
 /// The maximum number of scrapes that read the log at once. Many scrapes at the same time must not slow down the
@@ -45,24 +48,18 @@ struct PartitionLabel {
 
 type Gauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
 
-#[derive(Clone)]
-struct Metrics {
-    started: Started,
+/// The state that all scrapes share.
+pub(super) struct Metrics {
     names: MetricNames,
-    registry: Arc<Registry>,
+    registry: Registry,
     offsets: Gauges,
     starts: Gauges,
     bytes: Gauges,
     reading: Arc<Semaphore>,
 }
 
-pub(super) fn routes(started: Started, stats: &Stats, names: MetricNames) -> Router {
-    let metrics = Metrics::new(started, stats, names);
-    Router::new().route("/metrics", get(answer)).with_state(metrics)
-}
-
 impl Metrics {
-    fn new(started: Started, stats: &Stats, names: MetricNames) -> Self {
+    pub(super) fn new(stats: &Stats, names: MetricNames) -> Self {
         let mut registry = Registry::with_prefix("aklight");
         stats.register(&mut registry);
         let (offsets, starts, bytes) = (Gauges::default(), Gauges::default(), Gauges::default());
@@ -85,7 +82,7 @@ impl Metrics {
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The broker's version", build);
         let reading = Arc::new(Semaphore::new(READING_MAX));
-        Self { started, names, registry: Arc::new(registry), offsets, starts, bytes, reading }
+        Self { names, registry, offsets, starts, bytes, reading }
     }
 
     fn look(&self, store: &Access) {
@@ -99,18 +96,19 @@ impl Metrics {
     }
 }
 
-impl FromRef<Metrics> for Started {
-    fn from_ref(metrics: &Metrics) -> Self {
-        metrics.started.clone()
-    }
-}
-
-async fn answer(State(metrics): State<Metrics>, visitor: Result<Visitor, Problem>) -> Response {
-    let Ok(Visitor(store)) = visitor else { return starting() };
-    metrics.look(&store);
+pub(super) async fn answer(
+    State(shared): State<Shared>,
+    Visitor(store): Visitor,
+) -> Result<Response, Problem> {
+    let metrics = &shared.metrics;
+    let rights = store.caller().check("GET /metrics", "read metrics/docker/#", |rights| {
+        containers::readable(rights, containers::SAMPLES).is_some()
+    })?;
     let mut own = String::new();
-    if let Err(error) = encode(&mut own, &metrics.registry) {
-        return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
+    if rights.has(Permission::Read, &Pattern::all()) {
+        metrics.look(&store);
+        encode(&mut own, &metrics.registry)
+            .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     }
     let kind = [(header::CONTENT_TYPE, KIND)];
     let names = metrics.names;
@@ -121,11 +119,9 @@ async fn answer(State(metrics): State<Metrics>, visitor: Result<Visitor, Problem
         let _turn = turn;
         containers::text(&store, names)
     });
-    match reading.await {
-        Ok(Ok(containers)) => (kind, to_text(&own) + &containers).into_response(),
-        Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-        Err(_) => starting(),
-    }
+    let containers =
+        reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
+    Ok((kind, to_text(&own) + &containers).into_response())
 }
 
 /// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both
@@ -165,8 +161,7 @@ mod tests {
 
     #[test]
     fn names_are_those_of_their_values() {
-        let (started, stats) = (Started::default(), Stats::default());
-        let metrics = Metrics::new(started, &stats, MetricNames::default());
+        let metrics = Metrics::new(&Stats::default(), MetricNames::default());
         metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
         let mut open = String::new();
         encode(&mut open, &metrics.registry).expect("encodes");

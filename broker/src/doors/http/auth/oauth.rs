@@ -1,0 +1,79 @@
+//! `POST /oauth/token`: exchanges a key for an access token. This is the client credentials grant of OAuth 2.0 (RFC
+//! 6749, section 4.4).
+//!
+//! The key is sent as HTTP Basic, or as `client_id` and `client_secret` in the form. A `scope` is ignored: a token has
+//! the rights of its key. Errors have the form of section 5.2, because OAuth clients parse them.
+
+use aklight_auth::{Attempt, Credential, Denial};
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{ConnectInfo, State};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use percent_encoding::percent_decode_str;
+use serde_json::json;
+
+use super::token_for;
+use crate::doors::http::Shared;
+use crate::doors::http::credential::Authorization;
+use crate::doors::http::limited::Lease;
+use crate::doors::http::problem::Problem;
+
+pub(crate) async fn token(
+    State(shared): State<Shared>,
+    ConnectInfo(lease): ConnectInfo<Lease>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let form = String::from_utf8_lossy(&body);
+    let field = |name: &str| {
+        let mut all = form.split('&').filter_map(|field| field.split_once('='));
+        all.find(|(found, _)| *found == name).map(|(_, value)| decoded(value))
+    };
+    let (key, is_basic) = match Authorization::of(&headers) {
+        // Unlike in plain Basic, the two parts are encoded as in a form (section 2.3.1).
+        Ok(Some(Authorization::Basic { id, secret })) => {
+            (Some((decoded(&id), decoded(&secret))), true)
+        }
+        _ => (field("client_id").zip(field("client_secret")), false),
+    };
+    let credential =
+        key.as_ref().map_or(Credential::None, |(id, secret)| Credential::Key { id, secret });
+    let attempt = Attempt { credential, from: lease.from(), action: "POST /oauth/token" };
+    let caller = match shared.admit(&attempt).await {
+        Ok(caller) => caller,
+        Err(denial) => return refusal(denial, is_basic),
+    };
+    let wrong = Problem::nonsense("send the form grant_type=client_credentials");
+    match field("grant_type").as_deref() {
+        Some("client_credentials") => {}
+        Some(_) => return error("unsupported_grant_type", &wrong),
+        None => return error("invalid_request", &wrong),
+    }
+    match caller.request(body.len() as u64).and_then(|()| token_for(&caller)) {
+        Ok(token) => token.into_response(),
+        Err(denial) => refusal(denial, is_basic),
+    }
+}
+
+fn refusal(denial: Denial, is_basic: bool) -> Response {
+    if !matches!(denial, Denial::Unauthorized(_)) {
+        return error("temporarily_unavailable", &denial.into());
+    }
+    let mut answer = error("invalid_client", &denial.into());
+    if is_basic {
+        // Section 5.2 demands the scheme that the client has used.
+        let scheme = HeaderValue::from_static("Basic realm=\"aklight\"");
+        answer.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+    }
+    answer
+}
+
+fn error(code: &str, problem: &Problem) -> Response {
+    problem.with_body(Json(json!({ "error": code, "error_description": problem.text })))
+}
+
+/// Decodes a value of a form.
+fn decoded(value: &str) -> String {
+    percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned()
+}

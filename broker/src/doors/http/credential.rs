@@ -1,0 +1,99 @@
+//! Finds the credential in a request, and writes the cookie of a session. The gate decides whether it is valid.
+//!
+//! | a client sends | which holds |
+//! |---|---|
+//! | `Authorization: Bearer …` | a key as `id.secret`, or an access token |
+//! | `Authorization: Basic …` | a key, with its id as the user name |
+//! | `Authorization: AWS4-HMAC-SHA256 …` | a signature that was made with a key |
+//! | the cookie `aklight_CLUSTER` | the token of a session |
+//!
+//! A browser sends a cookie to all ports of a host. So the cookie is named after the cluster: otherwise a login to one
+//! cluster would end the login to another on the same machine.
+
+use std::sync::Arc;
+
+use aklight_auth::{Denial, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest};
+use aklight_store::Store;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, header};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::problem::Problem;
+
+const COOKIE_PREFIX: &str = "aklight_";
+
+/// The content of the header `Authorization`. This type has no `Debug`, so that a secret cannot reach a log.
+pub(super) enum Authorization<'a> {
+    Bearer(&'a str),
+    Basic { id: String, secret: String },
+    Signed(&'a str),
+}
+
+impl<'a> Authorization<'a> {
+    /// Reads the header, if the request has one.
+    pub(super) fn of(headers: &'a HeaderMap) -> Result<Option<Self>, Denial> {
+        let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
+        value.to_str().ok().and_then(Self::parse).map(Some).ok_or_else(|| {
+            let text = "the header Authorization is malformed: send Bearer and a key or a token";
+            Denial::Unauthorized(text.to_owned())
+        })
+    }
+
+    fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, rest) = text.split_once(' ')?;
+        let rest = rest.trim();
+        if scheme.eq_ignore_ascii_case("Bearer") {
+            Some(Self::Bearer(rest))
+        } else if scheme.eq_ignore_ascii_case("Basic") {
+            let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
+            let (id, secret) = pair.split_once(':')?;
+            Some(Self::Basic { id: id.to_owned(), secret: secret.to_owned() })
+        } else {
+            (scheme == SIGV4_SCHEME).then_some(Self::Signed(rest))
+        }
+    }
+}
+
+/// Reads the signature of a request. `fields` comes from [`Authorization::Signed`].
+pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signature, Denial> {
+    // A value that is not text is replaced and not left out, so that it cannot be added to a signed header.
+    let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
+    let headers: Vec<_> =
+        head.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
+    let (method, path) = (head.method.as_str(), head.uri.path());
+    let query = head.uri.query().unwrap_or_default();
+    Signature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
+}
+
+/// Returns the token in this cluster's cookie. A broker that is starting does not know which cookie that is. It tells a
+/// browser to try again, because status 401 would make the page ask for a login.
+pub(super) fn session<'a>(
+    headers: &'a HeaderMap,
+    store: Option<&Arc<Store>>,
+) -> Result<Option<&'a str>, Problem> {
+    // The cookies of other programs on the same host may hold any bytes.
+    let all = headers.get_all(header::COOKIE).into_iter();
+    let all = all.flat_map(|cookies| cookies.as_bytes().split(|byte| *byte == b';'));
+    let mut ours = all.filter_map(|cookie| {
+        std::str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX)?.split_once('=')
+    });
+    match store {
+        Some(store) => Ok(ours.find(|(of, _)| *of == store.cluster_name()).map(|(_, token)| token)),
+        None => ours.next().map_or(Ok(None), |_| Err(Problem::starting())),
+    }
+}
+
+/// Returns the header that sets the cookie to the token of a session, or that removes the cookie.
+pub(super) fn set_cookie(
+    store: &Store,
+    token: Option<&str>,
+    is_https: bool,
+) -> [(HeaderName, String); 1] {
+    let (token, seconds) = token.map_or(("", 0), |token| (token, SESSION_SECONDS));
+    let (cluster, secure) = (store.cluster_name(), if is_https { "; Secure" } else { "" });
+    let cookie = format!(
+        "{COOKIE_PREFIX}{cluster}={token}; HttpOnly; SameSite=Strict; Path=/; Max-Age={seconds}{secure}"
+    );
+    [(header::SET_COOKIE, cookie)]
+}
