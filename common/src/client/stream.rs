@@ -70,3 +70,32 @@ impl Stream {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncWriteExt, BufWriter, duplex};
+
+    use super::*;
+
+    /// Like TLS, a `BufWriter` accepts more bytes than the connection has room for.
+    #[tokio::test]
+    async fn bytes_that_are_held_back_are_sent_while_the_caller_waits_for_a_reply() {
+        let (near, mut far) = duplex(4);
+        let mut stream = Stream::new(BufWriter::new(near));
+        let broker = tokio::spawn(async move {
+            far.read_exact(&mut [0; 100]).await?;
+            far.write_all(b"OK\n").await
+        });
+        let (mut input, mut out) = (BytesMut::new(), &[b'x'; 100][..]);
+        while input.is_empty() {
+            let step = stream.step(Some(&mut input), &mut out);
+            tokio::time::timeout(Duration::from_secs(30), step)
+                .await
+                .expect("in time")
+                .expect("open");
+        }
+        broker.await.expect("no panic").expect("answered");
+    }
+}
