@@ -13,7 +13,7 @@ use aklight_common::Pattern;
 use aklight_common::atomic_file;
 use aklight_common::client::blocking::{LinkEvent, ProducerLink};
 use aklight_common::client::{Client, ClientConfig, LoginArgs};
-use aklight_common::clock::SystemClock;
+use aklight_common::clock::{Clock, SystemClock};
 use clap::{Args, FromArgMatches};
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -182,7 +182,7 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
         scene.write(&format!("{id}.key"), &(scene.secrets.key(id, 0) + "\n"));
     }
     scene.until_stored("alerts/any/metrics/docker/web1/memory");
-    // The consumer answers a test with a record under `deliveries/`, if it has a channel. Its role must allow that.
+    // A consumer with a channel records each message under `deliveries/`. Its role must allow that.
     let mut delivery = aklight(&["produce", "deliveries/c/email", "k", "{}", &scene.brokers]);
     assert!(delivery.args(scene.login("consumer")).output().expect("ran").status.success());
     assert_eq!(scene.log("producer").matches("cannot be read").count(), 1);
@@ -190,6 +190,33 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
         let log = scene.log(id);
         assert!(!log.contains("forbidden") && !log.contains(&scene.secrets.key(id, 0)), "{log}");
     }
+}
+
+#[test]
+fn services_continue_with_a_renewed_key() {
+    let scene = Scene::open();
+    let ids = ["producer", "consumer"];
+    ids.iter().for_each(|id| scene.write(&format!("{id}.key"), &scene.secrets.key(id, 0)));
+    let _running = (scene.producer("producer"), scene.consumer("consumer"));
+    scene.until_stored("alerts/any/metrics/docker/web1/memory");
+    let keys = ids.map(|id| scene.renew(id));
+    ids.iter()
+        .for_each(|id| scene.until_logged(id, "cannot log in: the broker answers unauthorized"));
+    let now_ms = SystemClock::new().wall_ms();
+    let sample = json!({ "ts": now_ms, "value": 1, "unit": "percent" }).to_string();
+    stdout_of(&[
+        "produce",
+        "metrics/docker/web2/memory",
+        "web2",
+        &sample,
+        &scene.brokers,
+        &scene.root(),
+    ]);
+    ids.iter().zip(keys).for_each(|(id, key)| scene.write(&format!("{id}.key"), &key));
+    scene.until_stored("alerts/any/metrics/docker/web2/memory");
+    scene.until_logged("producer", "connected again");
+    let log = scene.log("producer");
+    assert!(!log.contains("for good") && !log.contains("lost"), "{log}");
 }
 
 #[test]
