@@ -95,11 +95,13 @@ def info(one, value=1, ts=None):
 class Sender:
     """A connection that sends records and waits until they are stored."""
 
-    def __init__(self, address, producer=PRODUCER):
+    def __init__(self, address, producer=PRODUCER, key=None):
         self.producer = producer
         self.socket = socket.create_connection(address, timeout=30)
         self.lines = self.socket.makefile("rb")
         self.lock = threading.Lock()
+        if key:
+            self.ask(f"AUTH|{key}")
         self.ask(f"REGISTER_PRODUCER|{producer}|cumulative")
 
     def ask(self, line):

@@ -42,10 +42,11 @@ macro_rules! asset {
 
 const INDEX: Asset = asset!("index.html", HTML);
 
-const ASSETS: [Asset; 35] = [
+const ASSETS: [Asset; 38] = [
     asset!("style.css", CSS),
     asset!("views.css", CSS),
     asset!("icon.svg", SVG),
+    asset!("access.js", SCRIPT),
     asset!("alerts.js", SCRIPT),
     asset!("api.js", SCRIPT),
     asset!("chart.js", SCRIPT),
@@ -56,10 +57,12 @@ const ASSETS: [Asset; 35] = [
     asset!("events.js", SCRIPT),
     asset!("feed.js", SCRIPT),
     asset!("format.js", SCRIPT),
+    asset!("forms.js", SCRIPT),
     asset!("history.js", SCRIPT),
     asset!("host.js", SCRIPT),
     asset!("hosts.js", SCRIPT),
     asset!("limits.js", SCRIPT),
+    asset!("login.js", SCRIPT),
     asset!("main.js", SCRIPT),
     asset!("overview.js", SCRIPT),
     asset!("own.js", SCRIPT),

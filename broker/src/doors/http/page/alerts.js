@@ -26,13 +26,15 @@ export class Alerts {
       ok: this.section('Resolved in the last day', 'No alert has ended in the last day.'),
     };
     this.sent = el('tbody');
-    this.unsent = el('p', { class: 'quiet' }, 'No message was sent in the last day.');
+    this.unsent = el('p', { class: 'quiet' });
     const titles = ['When', 'What', 'Channel', 'Status'].map((title) => el('th', { scope: 'col' }, title));
     this.deliveries = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, titles)), this.sent));
-    this.root = el('div', { class: 'stack-large' },
+    this.forbidden = el('p', { class: 'none', role: 'status', hidden: true });
+    this.body = el('div', { class: 'stack-large' },
       el('h1', { class: 'hidden' }, 'Alerts'), this.trouble, this.watching.root,
       Object.values(this.lists).map(({ root }) => root), this.leftOut,
       el('section', { class: 'card padded' }, el('h2', {}, 'Messages'), this.unsent, this.deliveries));
+    this.root = el('div', {}, this.forbidden, this.body);
   }
 
   section(title, nothing) {
@@ -43,6 +45,10 @@ export class Alerts {
   }
 
   update() {
+    const refusal = this.store.forbidden.get('alerts/#');
+    setText(this.forbidden, refusal ? `No alerts are shown: ${refusal}` : '');
+    this.forbidden.hidden = !refusal;
+    this.body.hidden = Boolean(refusal);
     this.watching.update();
     const kept = new Set();
     for (const [state, { list, empty, number }] of Object.entries(this.lists)) {
@@ -94,6 +100,8 @@ export class Alerts {
       each.set(message, delivery);
     }
     const newest = [...each.values()].slice(-DELIVERIES).reverse();
+    const refusal = this.store.forbidden.get('deliveries/#');
+    setText(this.unsent, refusal ? `Not shown: ${refusal}` : 'No message was sent in the last day.');
     this.unsent.hidden = newest.length > 0;
     this.deliveries.hidden = newest.length === 0;
     const said = JSON.stringify(newest);

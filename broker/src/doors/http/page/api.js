@@ -1,4 +1,6 @@
-// Requests to the broker that served this page.
+// Requests to the broker that served this page, and the account for which they are sent.
+//
+// The error of a refused request has its `status`. It has `isForbidden` if the account lacks a right.
 
 // The address of the broker's root. A proxy may serve it below a path of its own.
 const HOME = new URL('..', import.meta.url);
@@ -7,6 +9,41 @@ const PATIENCE = 20000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
 const TRIES = 4;
 const PAUSE = 500;
+// How long in milliseconds a request is not repeated if the account lacks the right. Each refusal is an entry in the
+// audit log.
+export const FORBIDDEN = 60000;
+// The requests that present a password or a link. Their status 401 says nothing about the session.
+const LOGINS = ['auth/login', 'auth/link', 'auth/password'];
+
+/** The answer of `auth/me`, or null if the broker has not answered yet. */
+export let me = null;
+// The errors of the requests that were forbidden lately.
+const forbidden = new Map();
+let loggedOut = () => {};
+
+/** Whether the broker is known to need a login. */
+export const isClosed = () => me?.open === false;
+
+/** Sets the function that is called with the reason if the broker answers that this browser is not logged in. */
+export function whenLoggedOut(listener) { loggedOut = listener; }
+
+/** Asks the broker who is logged in. The page is reloaded if that has changed, because its data was for other
+ * rights. */
+export async function identify() {
+  const known = await get('auth/me');
+  const said = ({ name, session, rights }) => JSON.stringify([name, session, rights]);
+  if (me && said(me) !== said(known)) location.reload();
+  me = known;
+}
+
+/** Forgets who was logged in. */
+export function forgetMe() {
+  me = null;
+  forbidden.clear();
+}
+
+/** Waits for some milliseconds. */
+export const pause = (ms) => new Promise((done) => setTimeout(done, ms));
 
 /** Returns the full address of a path that the broker serves. */
 export const address = (path) => new URL(path, HOME).href;
@@ -16,15 +53,34 @@ async function ask(path, options) {
   const text = await answer.text();
   const body = text.startsWith('{') || text.startsWith('[') ? JSON.parse(text) : null;
   if (answer.ok && body) return body;
+  const { status } = answer;
   // An answer that is not JSON does not come from a broker.
-  throw new Error(body?.error ?? `a proxy answered instead of the broker, with status ${answer.status}; if the proxy requires a login, reload the page`);
+  const error = new Error(body?.error ?? `a proxy answered instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
+  if (status === 401 && body?.error && !LOGINS.includes(path)) loggedOut(body.error);
+  throw Object.assign(error, { status, isForbidden: status === 403 && me?.unlimited === false });
+}
+
+/** Returns an error that a user understands, for a request that got no answer. */
+function explained(error) {
+  if (error.name === 'TimeoutError') return new Error('the broker has not answered in time');
+  return error instanceof TypeError ? new Error('no connection to the broker') : error;
 }
 
 /** Sends a GET request. Parameters without a value are left out. */
-export function get(path, parameters = {}) {
+export async function get(path, parameters = {}) {
+  const subject = `${path} ${parameters.match}`;
+  if (forbidden.has(subject)) throw forbidden.get(subject);
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
   const query = new URLSearchParams(given.map(([name, value]) => [name, String(value)]));
-  return again(given.length ? `${path}?${query}` : path);
+  try {
+    return await again(given.length ? `${path}?${query}` : path);
+  } catch (error) {
+    if (error.isForbidden) {
+      forbidden.set(subject, error);
+      setTimeout(() => forbidden.delete(subject), FORBIDDEN);
+    }
+    throw error;
+  }
 }
 
 async function again(path) {
@@ -32,20 +88,20 @@ async function again(path) {
     try {
       return await ask(path);
     } catch (error) {
-      if (error.name === 'TimeoutError') throw new Error('the broker has not answered in time');
-      if (!(error instanceof TypeError)) throw error;
-      if (tried === TRIES) throw new Error('no connection to the broker');
+      if (!(error instanceof TypeError) || tried === TRIES) throw explained(error);
     }
-    await new Promise((done) => setTimeout(done, PAUSE));
+    await pause(PAUSE);
   }
 }
 
-function post(path, body) {
-  return ask(path, { method: 'POST', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) });
+/** Sends a request that changes something. It is not repeated. */
+export function send(method, path, body) {
+  const content = body && { headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
+  return ask(path, { method, ...content }).catch((error) => { throw explained(error); });
 }
 
 /** Sends an action, for example to acknowledge or mute an alert. */
-export function act(action) { return post('api/alerts/actions', action); }
+export function act(action) { return send('POST', 'api/alerts/actions', action); }
 
 /** Hides a machine (`producer`) or a `consumer` until it sends again. */
-export function forget(which) { return post('api/forget', which); }
+export function forget(which) { return send('POST', 'api/forget', which); }

@@ -1,7 +1,7 @@
 // The view of the cluster: brokers, leaders, the lag of replicas, disk use, and records per second.
 
 import { get } from './api.js';
-import { badge, el, setText } from './dom.js';
+import { badge, el, setText, table } from './dom.js';
 import { bytes, count, moment, short } from './format.js';
 import { spark } from './spark.js';
 
@@ -20,23 +20,37 @@ export class Cluster {
     this.brokers = table(['Broker', 'State', 'Leads', 'Clients at', 'HTTP at', 'Disk']);
     this.groups = table(['Group', 'Leader', 'Records a second', 'Offsets', 'Lag of copies']);
     this.events = el('ol', { class: 'events' });
+    this.noEvents = el('p', { class: 'quiet' });
     this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'hidden' }, 'Cluster'), this.head, this.trouble,
       el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
       el('section', { class: 'card padded' }, el('h2', {}, 'Groups'), this.groups.root),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Recent events of this broker'), this.events));
+      el('section', { class: 'card padded' }, el('h2', {}, 'Recent events of this broker'), this.noEvents, this.events));
     this.load();
     this.timer = setInterval(() => this.load(), EVERY);
   }
 
   async load() {
     try {
-      const [view, events] = await Promise.all([get('cluster'), get('debug/events')]);
+      const [view, events] = await Promise.all([get('cluster'), this.loadEvents()]);
       this.trouble.hidden = true;
       this.show(view, performance.now());
       this.showEvents(events);
     } catch (error) {
-      setText(this.trouble, `Not up to date: ${error.message}`);
+      setText(this.trouble, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
       this.trouble.hidden = false;
+    }
+  }
+
+  /** Returns the broker's events. An account may see the cluster without the right to see these. */
+  async loadEvents() {
+    try {
+      const events = await get('debug/events');
+      setText(this.noEvents, '');
+      return events;
+    } catch (error) {
+      if (!error.isForbidden) throw error;
+      setText(this.noEvents, `Not shown: ${error.message}`);
+      return [];
     }
   }
 
@@ -83,10 +97,4 @@ export class Cluster {
   update() {}
 
   end() { clearInterval(this.timer); }
-}
-
-function table(titles) {
-  const body = el('tbody');
-  const head = el('thead', {}, el('tr', {}, titles.map((title) => el('th', { scope: 'col' }, title))));
-  return { body, root: el('div', { class: 'scroll' }, el('table', {}, head, body)) };
 }

@@ -28,6 +28,13 @@ export function badge(kind, ...words) {
   return el('span', { class: 'badge' }, el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), words);
 }
 
+/** Creates a table with these titles of columns. Rows are added to its `body`. */
+export function table(titles) {
+  const body = el('tbody');
+  const head = el('thead', {}, el('tr', {}, titles.map((title) => el('th', { scope: 'col' }, title))));
+  return { body, root: el('div', { class: 'scroll' }, el('table', {}, head, body)) };
+}
+
 /** Sets the text of an element, if it differs. */
 export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;

@@ -1,6 +1,8 @@
 // The live stream of records. If it ends, is interrupted or becomes silent, it is opened again after a pause, which
 // grows with each failure.
 //
+// A browser does not say with which status a stream was refused. The page learns that from its other requests.
+//
 // It runs in `worker.js` for all tabs together, or in the page if the browser has no shared workers.
 
 import { address } from './api.js';
@@ -18,7 +20,7 @@ export class Feed {
 
   open() {
     this.close();
-    const source = new EventSource(address(`api/live?match=${encodeURIComponent(FOLLOWED)}`));
+    const source = new EventSource(address(`api/live?match=${encodeURIComponent(FOLLOWED.join('|'))}`));
     this.source = source;
     for (const name of ['hello', 'records', 'alive', 'gap']) {
       source.addEventListener(name, ({ data }) => {

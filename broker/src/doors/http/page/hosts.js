@@ -48,6 +48,7 @@ class Card {
     try {
       await forget({ producer });
     } catch (error) {
+      if (error.isForbidden) setText(this.forget, 'You may not forget it');
       setAttribute(this.forget, 'title', `This failed: ${error.message}`);
     }
   }

@@ -1,12 +1,12 @@
 // The first view: hosts, and every container in one table.
 
 import { el, setText } from './dom.js';
-import { get } from './api.js';
+import { get, isClosed } from './api.js';
 import { METRICS } from './metrics.js';
 import { KINDS, stateOf } from './state.js';
 import { Hosts } from './hosts.js';
 import { Table } from './table.js';
-import { filter } from './topics.js';
+import { PASSING, filter } from './topics.js';
 import { happened } from './watching.js';
 
 // The text of the filter. It is kept while other views are shown.
@@ -32,7 +32,8 @@ export class Overview {
     this.empty = el('section', { class: 'empty card', hidden: true });
     const label = el('label', { class: 'filter' }, this.box, el('kbd', { 'aria-hidden': 'true' }, '/'));
     this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'tools' }, label, this.tally), this.table.root, this.none);
-    this.root = el('div', {}, this.empty, this.body);
+    this.forbidden = el('p', { class: 'none', role: 'status', hidden: true });
+    this.root = el('div', {}, this.forbidden, this.empty, this.body);
     this.greet();
   }
 
@@ -43,6 +44,7 @@ export class Overview {
       el('h1', {}, 'No producer yet'),
       el('p', {}, 'This broker has no samples. Start a producer on the machine that you want to see:'),
       el('pre', {}, el('code', {}, `aklight producer --brokers ${address}`)),
+      ...(isClosed() ? [el('p', {}, 'This broker is closed, so the producer also needs a key (--key) and the cluster’s certificate (--ca).')] : []),
       el('p', { class: 'quiet' }, 'Its samples appear here after two seconds; you need not reload the page.'));
   }
 
@@ -57,7 +59,10 @@ export class Overview {
     const { store } = this;
     const all = store.shown(store.containers);
     const isEmpty = store.ready && all.length === 0 && store.shown(store.hosts).length === 0;
-    this.empty.hidden = !isEmpty;
+    const refusal = store.forbidden.get(PASSING);
+    setText(this.forbidden, refusal ? `No containers are shown: ${refusal}` : '');
+    this.forbidden.hidden = !refusal;
+    this.empty.hidden = !isEmpty || Boolean(refusal);
     this.body.hidden = isEmpty || !store.ready;
     const wanted = filter(typed);
     const found = all.filter((thing) => wanted(this.described(thing)));

@@ -1,7 +1,7 @@
 // The view of the user's own metrics: every topic under metrics/ that no producer writes, with its chart and its
 // limits.
 
-import { get } from './api.js';
+import { get, isClosed } from './api.js';
 import { Chart } from './chart.js';
 import { arrange, el, setText } from './dom.js';
 import { inUnit, moment } from './format.js';
@@ -30,7 +30,7 @@ export class Own {
       el('section', { class: 'card padded' },
         el('h2', {}, 'Send a number'),
         el('p', { class: 'quiet' }, 'Any script can send a number. Its chart appears here a moment later.'),
-        el('pre', {}, el('code', {}, `curl -d 42 ${address}`))));
+        el('pre', {}, el('code', {}, `curl ${isClosed() ? '--oauth2-bearer KEY ' : ''}-d 42 ${address}`))));
     this.load();
     this.timer = setInterval(() => this.span.isFixed || this.load(), EVERY);
   }

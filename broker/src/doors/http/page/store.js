@@ -8,7 +8,7 @@
 import { get } from './api.js';
 import { Past } from './past.js';
 import { behind, read } from './records.js';
-import { PASSING, about, matches, plain } from './topics.js';
+import { FOLLOWED, PASSING, about, matches, plain } from './topics.js';
 
 // The number of points of a sparkline, one per second.
 const SPARK = 90;
@@ -112,6 +112,8 @@ export class Store {
     this.clocked = new Promise((resolve) => { this.hasClocks = resolve; });
     // The numbers of alerts, and of topics of hosts and containers, that are left out because there are too many.
     this.leftOut = { alerts: 0, topics: 0 };
+    // The broker's reasons by pattern, for the patterns of which the account may read no topic.
+    this.forbidden = new Map();
   }
 
   /** Returns the broker's time. It is advanced by a monotonic clock, which cannot be changed. */
@@ -128,18 +130,35 @@ export class Store {
   /** Returns the machines or containers that sent a sample within the last hour. */
   shown(things) { return [...things.values()].filter((thing) => this.now() - thing.seen < GONE); }
 
+  /** Whether the account may read none of the topics that the page follows. */
+  isAllForbidden() { return FOLLOWED.every((match) => this.forbidden.has(match)); }
+
+  /** Asks for records. The answer is empty if the account may read none of them. */
+  async ask(path, parameters) {
+    try {
+      const answer = await get(path, parameters);
+      this.forbidden.delete(parameters.match);
+      return answer;
+    } catch (error) {
+      if (!error.isForbidden) throw error;
+      this.forbidden.set(parameters.match, error.message);
+      return { records: [], left_out: 0 };
+    }
+  }
+
   /** Loads the current state: the alerts that changed last, those that fire, and all hosts and containers of the last
    * hour. */
   async load() {
-    const alerts = await get('api/last', { match: 'alerts/#', limit: ALERTS });
-    const { now } = alerts;
+    const alerts = await this.ask('api/last', { match: 'alerts/#', limit: ALERTS });
+    const machines = await this.ask('api/last', { match: 'info/docker/+' });
+    // The browser's clock is used only if the account may read neither.
+    const now = machines.now ?? alerts.now ?? Date.now();
     this.setNow(now);
-    const ringing = alerts.left_out ? await get('api/last', { match: 'alerts/#', where: 'state=firing' }) : { records: [] };
-    const machines = await get('api/last', { match: 'info/docker/+' });
+    const ringing = alerts.left_out ? await this.ask('api/last', { match: 'alerts/#', where: 'state=firing' }) : { records: [] };
     machines.records.forEach((record) => this.take(record));
-    const consumers = await get('api/last', { match: 'consumers/+' });
+    const consumers = await this.ask('api/last', { match: 'consumers/+' });
     consumers.records.forEach((record) => this.take(record));
-    const lately = await get('api/last', { match: PASSING, from: now - GONE });
+    const lately = await this.ask('api/last', { match: PASSING, from: now - GONE });
     const known = new Set(alerts.records.map(({ topic }) => topic));
     const added = ringing.records.filter(({ topic }) => !known.has(topic));
     this.leftOut = { alerts: alerts.left_out - added.length, topics: lately.left_out };
@@ -148,9 +167,9 @@ export class Store {
     const day = now - 86400000;
     const [sparks, actions, deliveries, fired] = await Promise.all([
       this.loadSparks(now),
-      get('api/records', { match: 'actions/alerts', from: day, limit: KEPT }),
-      get('api/records', { match: 'deliveries/#', from: day, limit: KEPT }),
-      get('api/records', { match: 'alerts/#', from: day, limit: FIRED }),
+      this.ask('api/records', { match: 'actions/alerts', from: day, limit: KEPT }),
+      this.ask('api/records', { match: 'deliveries/#', from: day, limit: KEPT }),
+      this.ask('api/records', { match: 'alerts/#', from: day, limit: FIRED }),
     ]);
     sparks.forEach((line) => this.spark(line));
     [...actions.records, ...deliveries.records].reverse().forEach((record) => this.take(record));

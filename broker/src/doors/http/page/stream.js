@@ -3,6 +3,7 @@
 //
 // All tabs of a browser share one stream, in `worker.js`. A hidden page needs no stream.
 
+import { FORBIDDEN, me } from './api.js';
 import { Feed } from './feed.js';
 
 const HIDDEN = 10000;
@@ -23,7 +24,8 @@ function connect(hear) {
   };
   let feed = null;
   try {
-    const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module' });
+    // A stream has the rights of the session that opened it, so each session has a worker of its own.
+    const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: me?.session ?? '' });
     worker.port.onmessage = ({ data }) => hear(...data);
     worker.onerror = () => { feed ??= own(); };
     worker.port.postMessage(true);
@@ -34,8 +36,9 @@ function connect(hear) {
 }
 
 export class Stream {
-  /** `begin` loads the state. `take` is called with each list of records. `tell` is called with whether the connection
-   * works, why it does not, and whether the state could be loaded. */
+  /** `begin` loads the state, and returns whether the account may read the stream. `take` is called with each list of
+   * records. `tell` is called with whether the connection works, why it does not, and whether the state could be
+   * loaded. */
   constructor({ begin, take, tell }) {
     Object.assign(this, { begin, take, tell, failures: 0, version: null });
     this.open();
@@ -52,6 +55,7 @@ export class Stream {
 
   open() {
     this.close();
+    if (this.isEnded) return;
     const turn = {};
     this.turn = turn;
     this.feed = connect((name, data) => { if (this.turn === turn) this.hear(name, data); });
@@ -63,6 +67,12 @@ export class Stream {
     [this.watching, this.waiting, this.trying].forEach(clearTimeout);
     this.feed?.close();
     Object.assign(this, { feed: null, turn: null });
+  }
+
+  /** Closes the stream for good. */
+  end() {
+    this.isEnded = true;
+    this.close();
   }
 
   watch() {
@@ -94,10 +104,13 @@ export class Stream {
     this.asked = asked;
     clearTimeout(this.trying);
     try {
-      await this.begin();
+      const mayRead = await this.begin();
       if (this.turn !== turn || this.asked !== asked) return;
       this.failures = 0;
       this.tell(!trouble, trouble, true);
+      if (mayRead) return;
+      this.close();
+      this.trying = setTimeout(() => this.open(), FORBIDDEN);
     } catch (error) {
       if (this.turn !== turn || this.asked !== asked) return;
       this.tell(false, error.message);

@@ -2,7 +2,7 @@
 
 /** The topics of containers and their hosts, and all topics that the page follows. */
 export const PASSING = ['metrics/docker/#', 'info/docker/#', 'events/docker/#'].join('|');
-export const FOLLOWED = `${PASSING}|alerts/#|deliveries/#|actions/alerts|consumers/+`;
+export const FOLLOWED = [PASSING, 'alerts/#', 'deliveries/#', 'actions/alerts', 'consumers/+'];
 
 /** Decodes the escapes in a level of a topic: % and two hexadecimal digits stand for a byte. */
 export function plain(name) {

@@ -17,6 +17,7 @@ function described({ id, works, state, came, containers, machines, rules, channe
 
 /** Describes the alerts that fire, or that fired within the last day. */
 export function happened(store) {
+  if (store.forbidden.has('alerts/#')) return '';
   const first = ({ text = '', rule }) => text.split(';')[0] || rule;
   const firing = store.inState('firing').filter((alert) => !store.handling(alert).muted);
   if (firing.length) return `Firing now: ${first(firing[0])}${firing.length > 1 ? `, and ${some(firing.length - 1, 'more alert')}` : ''}.`;

@@ -1,0 +1,49 @@
+// The forms for logins and accounts. A script sends their values, because the page's security policy does not let a
+// browser submit a form.
+
+import { el, setText } from './dom.js';
+
+/** Creates an input with its label. */
+export function field(label, properties) {
+  return el('label', { class: 'field' }, label, el('input', { autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false', ...properties }));
+}
+
+/** Creates a form. `submit` is called with the values by name, and its error is shown. `trouble` is shown until
+ * then. */
+export function form({ id, fields, button, submit, trouble = '' }) {
+  const said = el('p', { class: 'wrong', role: 'alert' }, trouble);
+  const go = el('button', { type: 'submit', class: 'primary' }, button);
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    go.disabled = true;
+    setText(said, '');
+    try {
+      await submit(Object.fromEntries(new FormData(root)));
+    } catch (error) {
+      setText(said, `This failed: ${error.message}`);
+    }
+    go.disabled = false;
+  };
+  const root = el('form', { id, class: 'fields', method: 'post', onsubmit }, fields, go, said);
+  return root;
+}
+
+/** Creates a box that shows a key or a link, with a button that copies it. */
+export function secret(title, text) {
+  const box = el('input', { readonly: true, value: text, 'aria-label': title, onfocus: () => box.select() });
+  const copy = el('button', { type: 'button', onclick: async () => setText(copy, await copied(box) ? 'Copied' : 'Copy it by hand') }, 'Copy');
+  const hide = el('button', { type: 'button', onclick: () => root.remove() }, 'Hide');
+  const root = el('div', { class: 'secret', role: 'status' }, el('p', {}, title), box, copy, hide);
+  return root;
+}
+
+async function copied(box) {
+  box.select();
+  try {
+    await navigator.clipboard.writeText(box.value);
+    return true;
+  } catch {
+    // Browsers offer `navigator.clipboard` only with TLS or on localhost.
+    return document.execCommand('copy');
+  }
+}
