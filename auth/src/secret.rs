@@ -226,6 +226,7 @@ mod tests {
         let secrets = Secrets::parse(LINE).expect("a secret");
         assert_eq!(secrets.ids().collect::<Vec<_>>(), ["klSmIxSTKX2T"]);
         assert_eq!(secrets.key("producer", 0), "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b");
+        assert_eq!(secrets.key("consumer", 0), "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b");
         assert_eq!(secrets.key("producer", 1), "producer.Qg7gg1oIfvHSavyFpXsvV4qYlhYeDQI5eFwsLCjp");
     }
 
