@@ -61,6 +61,7 @@ impl Sender {
     }
 
     fn over(mut wire: Wire, mut publisher: Box<dyn Publisher>) -> anyhow::Result<Self> {
+        publisher.log_in(&mut wire)?;
         publisher.begin(&mut wire.out);
         wire.flush()?;
         while !publisher.is_ready() {

@@ -56,6 +56,10 @@ struct RunArgs {
     #[arg(long, value_delimiter = ',')]
     systems: Vec<String>,
 
+    /// Start AKLight with --closed: clients log in with keys, and brokers speak TLS to each other
+    #[arg(long)]
+    closed: bool,
+
     /// Number of rounds of each row
     #[arg(long)]
     rounds: Option<u32>,
@@ -243,7 +247,7 @@ fn counted(aklight: Option<&Path>, records: u64, out: &Path) -> anyhow::Result<V
 
 fn run(sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
-    let all = peers::all(&program);
+    let all = peers::all(&program, args.closed);
     let agents = agents::all(&program);
     let begins = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
     let is_asked = |name: &str| args.systems.is_empty() || begins(name);

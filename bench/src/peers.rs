@@ -45,6 +45,14 @@ pub struct Taken {
 
 /// Encodes the records that a connection sends, and parses the server's acknowledgements.
 pub trait Publisher {
+    /// Logs a new connection in, if the server asks for that.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn log_in(&self, _wire: &mut Wire) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     /// Appends the first bytes that a client sends on a connection.
     fn begin(&mut self, out: &mut Vec<u8>);
 
@@ -105,6 +113,14 @@ impl<'a> Found<'a> {
 /// Parses the records that a connection receives. Either the server pushes the records, or the client
 /// requests them in batches.
 pub trait Feed {
+    /// Logs a new connection in, if the server asks for that.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn log_in(&self, _wire: &mut Wire) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     /// Appends the first bytes that a client sends on a connection.
     fn begin(&mut self, out: &mut Vec<u8>);
 
@@ -235,8 +251,8 @@ pub trait Way: Sync {
 }
 
 /// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
-pub fn all(aklight: &Path) -> Vec<Box<dyn Way>> {
-    let own = |kind| aklight::Aklight { kind, ..aklight::Aklight::new(aklight) };
+pub fn all(aklight: &Path, is_closed: bool) -> Vec<Box<dyn Way>> {
+    let own = |kind| aklight::Aklight { kind, is_closed, ..aklight::Aklight::new(aklight) };
     vec![
         Box::new(own(aklight::Kind::Own)),
         Box::new(own(aklight::Kind::Cumulative)),

@@ -28,6 +28,7 @@ impl Receiver {
     /// When the peer cannot be reached, or refuses the connection.
     pub fn connect(address: SocketAddr, mut feed: Box<dyn Feed>) -> anyhow::Result<Self> {
         let mut wire = Wire::connect(address)?;
+        feed.log_in(&mut wire)?;
         feed.begin(&mut wire.out);
         wire.flush()?;
         let mut receiver = Self { wire, feed, records: 0, sum: 0 };

@@ -1,6 +1,7 @@
 //! AKLight's protocol: lines over TCP, as described in PROTOCOL.md.
 
 mod feed;
+mod login;
 mod publisher;
 
 use std::net::SocketAddr;
@@ -56,12 +57,23 @@ pub struct Aklight {
     pub program: PathBuf,
     /// Additional command-line flags for the brokers.
     pub flags: Vec<String>,
+    /// Whether clients must log in, and brokers speak TLS to each other.
+    pub is_closed: bool,
 }
 
 impl Aklight {
     /// Creates a configuration that runs `program` and uses one acknowledgement for each record.
     pub fn new(program: &Path) -> Self {
-        Self { kind: Kind::Own, program: program.to_owned(), flags: Vec::new() }
+        Self { kind: Kind::Own, program: program.to_owned(), flags: Vec::new(), is_closed: false }
+    }
+
+    fn key(&self, key: &'static str) -> Option<&'static str> {
+        self.is_closed.then_some(key)
+    }
+
+    fn connect(&self, server: SocketAddr) -> anyhow::Result<Wire> {
+        let mut wire = Wire::connect(server)?;
+        login::log_in(&mut wire, self.key(login::PRODUCER)).map(|()| wire)
     }
 }
 
@@ -103,6 +115,10 @@ impl Way for Aklight {
             Safety::Cached => "interval",
         });
         command.args(&self.flags);
+        if self.is_closed {
+            login::write_secret(setup.dir)?;
+            command.arg("--closed");
+        }
         if self.kind == Kind::OnePartition {
             command.args(["--partitions", "1"]);
         }
@@ -116,6 +132,7 @@ impl Way for Aklight {
     }
 
     fn greet(&self, wire: &mut Wire) -> anyhow::Result<()> {
+        login::log_in(wire, self.key(login::PRODUCER))?;
         wire.ask(b"PING|bench\n", |bytes| {
             let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
             ensure!(bytes.starts_with(b"PONG|bench\n"), "it answers {}", shown(&bytes[..end]));
@@ -127,10 +144,10 @@ impl Way for Aklight {
     /// without a key. They reach every partition, because the broker distributes such records round-robin
     /// and there are at most two partitions. No subscriber reads the topic of these records.
     fn prepare(&self, server: SocketAddr, _replicas: usize) -> anyhow::Result<()> {
-        let mut wire = Wire::connect(server)?;
+        let mut wire = self.connect(server)?;
         for _ in 0..ASKS_MAX {
             let mut all = false;
-            wire.ask(b"PRODUCE|bench/ready||\nPRODUCE|bench/ready||\n", |bytes| {
+            wire.ask(b"PRODUCE|info/bench||\nPRODUCE|info/bench||\n", |bytes| {
                 let Some(first) = memchr(b'\n', bytes) else { return Ok(None) };
                 let Some(second) = memchr(b'\n', &bytes[first + 1..]) else { return Ok(None) };
                 all = [&bytes[..first], &bytes[first + 1..]].iter().all(|a| a.starts_with(b"ACK|"));
@@ -146,7 +163,7 @@ impl Way for Aklight {
 
     fn leader(&self, server: SocketAddr) -> anyhow::Result<Option<usize>> {
         let mut leader = None;
-        Wire::connect(server)?.ask(b"CLUSTER\n", |bytes| {
+        self.connect(server)?.ask(b"CLUSTER\n", |bytes| {
             let Some(end) = memmem::find(bytes, b"\nEND|") else { return Ok(None) };
             let mut lines = bytes[..end].split(|byte| *byte == b'\n');
             if let Some(line) = lines.find_map(|line| line.strip_prefix(b"PARTITION|0|")) {
@@ -162,7 +179,9 @@ impl Way for Aklight {
 
     fn publisher(&self, load: &Arc<Load>, share: Share) -> Box<dyn Publisher> {
         let acks = if self.kind == Kind::Cumulative { Acks::Cumulative } else { Acks::Own };
-        Box::new(AklightPublisher::new(load, share, acks))
+        let mut publisher = AklightPublisher::new(load, share, acks);
+        publisher.key = self.key(login::PRODUCER);
+        Box::new(publisher)
     }
 
     fn place<'a>(&self, head: &'a [u8]) -> Option<(StoredAt, &'a [u8])> {
@@ -170,13 +189,20 @@ impl Way for Aklight {
     }
 
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>> {
+        let key = self.key(login::CONSUMER);
         let pattern = match wanted {
             Wanted::All => b"metrics/#".to_vec(),
             Wanted::Quarter => b"metrics/docker/+/cpu".to_vec(),
             Wanted::Topic(topic) => load.topic(topic).to_vec(),
-            Wanted::Live => return Some(Box::new(feed::Subscription::default())),
+            Wanted::Live => {
+                let mut live = Subscription::default();
+                live.key = key;
+                return Some(Box::new(live));
+            }
         };
-        Some(Box::new(feed::Fetching::new(pattern)))
+        let mut fetching = Fetching::new(pattern);
+        fetching.key = key;
+        Some(Box::new(fetching))
     }
 }
 

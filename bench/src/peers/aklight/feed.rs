@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, bail};
 use memchr::{memchr, memrchr};
 
-use super::{number, shown};
+use super::{login, number, shown};
 use crate::peers::{Feed, Found, StoredAt};
+use crate::wire::Wire;
 
 /// The number of records that one FETCH asks for. The same request size was used when Iggy, another
 /// message broker, was measured for comparison.
@@ -38,9 +39,15 @@ pub fn place(head: &[u8]) -> Option<(StoredAt, &[u8])> {
 #[derive(Default)]
 pub struct Subscription {
     answers: usize,
+    /// The key with which the connection logs in.
+    pub(super) key: Option<&'static str>,
 }
 
 impl Feed for Subscription {
+    fn log_in(&self, wire: &mut Wire) -> anyhow::Result<()> {
+        login::log_in(wire, self.key)
+    }
+
     fn begin(&mut self, out: &mut Vec<u8>) {
         // The consumer registers as not persistent, so the broker stores no position for it.
         out.extend_from_slice(b"REGISTER_CONSUMER|bench|0\nSUBSCRIBE|metrics/#\n");
@@ -78,12 +85,14 @@ pub struct Fetching {
     asked: BTreeMap<u64, u64>,
     // The number of unanswered FETCHes.
     open: usize,
+    /// The key with which the connection logs in.
+    pub(super) key: Option<&'static str>,
 }
 
 impl Fetching {
     /// Creates a reader of all stored records whose topic matches the pattern.
     pub fn new(pattern: Vec<u8>) -> Self {
-        Self { pattern, asked: BTreeMap::new(), open: 0 }
+        Self { pattern, asked: BTreeMap::new(), open: 0, key: None }
     }
 
     fn ask(&mut self, from: u64, partition: &str, out: &mut Vec<u8>) {
@@ -121,6 +130,10 @@ fn position(list: &[u8]) -> Option<(u64, u64, &[u8])> {
 }
 
 impl Feed for Fetching {
+    fn log_in(&self, wire: &mut Wire) -> anyhow::Result<()> {
+        login::log_in(wire, self.key)
+    }
+
     fn begin(&mut self, out: &mut Vec<u8>) {
         self.ask(0, "*", out);
     }

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use memchr::memchr;
 
-use super::{Acks, number, shown};
+use super::{Acks, login, number, shown};
 use crate::load::Load;
 use crate::peers::{Publisher, Share, StoredAt, Taken};
+use crate::wire::Wire;
 
 /// A connection that sends `PRODUCE` lines.
 pub struct AklightPublisher {
@@ -30,6 +31,8 @@ pub struct AklightPublisher {
     next: Vec<Option<u64>>,
     // Where each record is stored, if `keep_places` was called.
     places: Option<Vec<StoredAt>>,
+    /// The key with which the connection logs in.
+    pub(super) key: Option<&'static str>,
 }
 
 impl AklightPublisher {
@@ -45,7 +48,19 @@ impl AklightPublisher {
         let registered = acks == Acks::Own;
         let load = Arc::clone(load);
         let (next, places) = (Vec::new(), None);
-        Self { load, share, acks, heads, ends, sent: 0, answered: 0, registered, next, places }
+        Self {
+            load,
+            share,
+            acks,
+            heads,
+            ends,
+            sent: 0,
+            answered: 0,
+            registered,
+            next,
+            places,
+            key: None,
+        }
     }
 
     fn topic_of(&self, turn: u64) -> usize {
@@ -107,6 +122,10 @@ impl AklightPublisher {
 }
 
 impl Publisher for AklightPublisher {
+    fn log_in(&self, wire: &mut Wire) -> anyhow::Result<()> {
+        login::log_in(wire, self.key)
+    }
+
     fn begin(&mut self, out: &mut Vec<u8>) {
         if self.acks == Acks::Cumulative {
             let id = format!("REGISTER_PRODUCER|bench-{}|cumulative\n", self.share.first);

@@ -1,0 +1,38 @@
+//! Runs AKLight's brokers closed, for `--closed`.
+//!
+//! The bench does not derive keys itself. It gives the brokers a fixed secret, and knows two keys of that secret. They
+//! have the roles `producer` and `consumer`, so the brokers check rights as they do for real clients.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use anyhow::ensure;
+use memchr::memchr;
+
+use super::shown;
+use crate::wire::Wire;
+
+/// The bytes 0 to 31. A test in `auth/src/secret.rs` holds the keys of this secret.
+const SECRET: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+pub(super) const PRODUCER: &str = "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b";
+pub(super) const CONSUMER: &str = "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b";
+
+/// Writes the secret into a broker's data folder.
+pub(super) fn write_secret(dir: &Path) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).mode(0o600);
+    writeln!(options.open(dir.join("cluster.secret"))?, "{SECRET}")
+}
+
+/// Logs a new connection in, if there is a key.
+pub(super) fn log_in(wire: &mut Wire, key: Option<&str>) -> anyhow::Result<()> {
+    let Some(key) = key else { return Ok(()) };
+    wire.ask(format!("AUTH|{key}\n").as_bytes(), |bytes| {
+        let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
+        ensure!(bytes.starts_with(b"OK\n"), "it answers {}", shown(&bytes[..end]));
+        Ok(Some(end + 1))
+    })
+}
