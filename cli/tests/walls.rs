@@ -302,6 +302,43 @@ fn doors_do_not_reach_behind_the_store() {
     assert!(breaches.is_empty(), "doors that name the log: {breaches:?}");
 }
 
+/// The compiler keeps other crates from constructing a `Caller`. But any code could create an open gate of its own, and
+/// get a caller from that.
+#[test]
+fn only_the_gate_of_the_broker_creates_callers() {
+    let creating = sources().into_iter().filter(|source| source.raw.contains("Caller { known"));
+    assert_eq!(creating.map(|source| source.path).collect::<Vec<_>>(), ["auth/src/gate.rs"]);
+    check_wall(
+        &["Gate::new"],
+        false,
+        &[
+            door("broker/src/broker.rs", "creates the one gate of a broker"),
+            door("sim/src/", "simulated brokers are open"),
+        ],
+    );
+}
+
+/// Everything that concerns records, consumers or accounts must be a method of `Access`, which has a `Caller`. This test
+/// lists the public methods of `Store` itself, so that a new one is a decision.
+#[test]
+fn the_store_does_nothing_for_a_client_without_a_caller() {
+    let admitting = "access admit follow_link gate log_in";
+    let about_the_broker = "addresses cluster_id costly ending events fault is_removed obstacles partitions stats status stopping";
+    let allowed: Vec<_> = admitting.split(' ').chain(about_the_broker.split(' ')).collect();
+    let mut found = Vec::new();
+    for source in sources().iter().filter(|source| source.path.starts_with("store/")) {
+        let blocks = source.raw.split("\nimpl Store {\n").skip(1);
+        let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));
+        let public = lines.filter_map(|line| line.strip_prefix("    pub ")?.split_once("fn "));
+        found.extend(
+            public.filter_map(|(_, rest)| rest.split(['(', '<']).next().map(str::to_owned)),
+        );
+    }
+    assert!(found.iter().any(|name| name == "access"), "{found:?}");
+    found.retain(|name| !allowed.contains(&name.as_str()));
+    assert!(found.is_empty(), "these methods of Store should be methods of Access: {found:?}");
+}
+
 #[test]
 fn no_files_take_names_from_each_other() {
     let circles = circles::circles(&sources());

@@ -1,0 +1,336 @@
+//! The line protocol of closed brokers: nobody gets in without a credential, and everybody gets what their rights allow.
+
+mod support;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use aklight_auth::{ACCESS_SECONDS, Attempt, Credential, Gate, GateConfig, ROOT, Secrets};
+use aklight_common::clock::{Clock, ManualClock, SystemClock};
+use aklight_common::wire::Command;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use support::cluster::Cluster;
+use support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
+use tempfile::TempDir;
+
+/// A line for each command but `AUTH` and `QUIT`, and the answer to a key without any right.
+const COMMANDS: [(&str, &str); 17] = [
+    ("REGISTER_PRODUCER|p", "ERR|forbidden"),
+    ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
+    ("FORGET_CONSUMER|c", "ERR|forbidden"),
+    ("PRODUCE|a||1", "ERR|forbidden"),
+    ("PRODUCE_ONCE|1|a||1", "ERR|not_registered"),
+    ("PRODUCE_WITH|h=1|a||1", "ERR|forbidden"),
+    ("PRODUCE_ONCE_WITH|1|h=1|a||1", "ERR|not_registered"),
+    ("HEADERS", "OK"),
+    ("SUBSCRIBE|#", "ERR|forbidden"),
+    ("UNSUBSCRIBE|#", "OK"),
+    ("FETCH|#|0", "ERR|forbidden"),
+    ("ACK|a|0|0", "ERR|not_registered"),
+    ("LAST|#", "ERR|forbidden"),
+    ("TOPICS|#", "ERR|forbidden"),
+    ("PING|1", "PONG"),
+    ("TIME", "TIME"),
+    ("CLUSTER", "BROKER"),
+];
+
+/// Numbers the commands. A new command does not compile until it has a number, and then needs a line in `COMMANDS`.
+fn number(command: &Command<'_>) -> Option<usize> {
+    Some(match command {
+        Command::Auth { .. } | Command::Quit => return None,
+        Command::RegisterProducer { .. } => 0,
+        Command::RegisterConsumer { .. } => 1,
+        Command::ForgetConsumer { .. } => 2,
+        Command::Produce { .. } => 3,
+        Command::ProduceOnce { .. } => 4,
+        Command::ProduceWith { with, .. } => 5 + usize::from(with.sequence.is_some()),
+        Command::Headers => 7,
+        Command::Subscribe { .. } => 8,
+        Command::Unsubscribe { .. } => 9,
+        Command::Fetch { .. } => 10,
+        Command::Ack { .. } => 11,
+        Command::Last { .. } => 12,
+        Command::Topics { .. } => 13,
+        Command::Ping { .. } => 14,
+        Command::Time => 15,
+        Command::Cluster => COMMANDS.len() - 1,
+    })
+}
+
+/// A secret in a file, for the brokers of one test.
+struct Owner {
+    folder: TempDir,
+    secrets: Secrets,
+}
+
+impl Owner {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let secrets = Secrets::read_or_create(&folder.path().join("secret")).expect("created");
+        Self { folder, secrets }
+    }
+
+    fn file(&self) -> PathBuf {
+        self.folder.path().join("secret")
+    }
+
+    fn start(&self) -> BrokerProcess {
+        let file = self.file().display().to_string();
+        let flags = ["--closed", "--cluster-secret-file", &file, "--partitions", "1"];
+        BrokerProcess::start_with(&self.folder.path().join("data"), &flags)
+    }
+
+    fn root(&self, broker: SocketAddr) -> Nc {
+        logged_in(broker, &self.secrets.key(ROOT, 0))
+    }
+
+    fn head(&self, request: &str) -> String {
+        let key = self.secrets.key(ROOT, 0);
+        format!(
+            "{request} HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
+        )
+    }
+
+    fn add_key(&self, broker: &BrokerProcess, key: &Value) -> String {
+        self.ask(broker, "POST /auth/keys", key)["key"].as_str().expect("a key").to_owned()
+    }
+
+    fn ask(&self, broker: &BrokerProcess, request: &str, body: &Value) -> Value {
+        answer(try_http(broker.http, &self.head(request), &body.to_string()).expect("served"))
+    }
+
+    /// Waits until the audit log has `count` refusals. Returns who was refused what.
+    fn refusals(&self, broker: &BrokerProcess, count: usize) -> Vec<(Value, String)> {
+        let mut root = self.root(broker.address);
+        wait_until("the refusals are in the audit log", || {
+            let lines = root.listing("FETCH|$SYS/audit|0");
+            let entries = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
+            let entries = entries.map(|entry| serde_json::from_str::<Value>(entry).expect(entry));
+            let refused: Vec<_> = entries
+                .filter(|entry| entry["allowed"] == false && entry["from"] == "127.0.0.1")
+                .map(|entry| {
+                    (entry["who"].clone(), entry["action"].as_str().expect("text").to_owned())
+                })
+                .collect();
+            (refused.len() >= count).then_some(refused)
+        })
+    }
+}
+
+fn answer((status, body): (u16, String)) -> Value {
+    assert!((200..300).contains(&status), "{status}: {body}");
+    serde_json::from_str(&body).expect("JSON")
+}
+
+fn logged_in(broker: SocketAddr, credential: &str) -> Nc {
+    let mut nc = Nc::connect(broker);
+    assert_eq!(nc.ask(&format!("AUTH|{credential}")), "OK");
+    nc
+}
+
+/// Returns a token of `root` that was issued `age` seconds ago.
+fn token(secrets: &Secrets, age: u64) -> String {
+    let config = GateConfig { is_open: false, secrets: Some(secrets.clone()), ..GateConfig::OPEN };
+    let gate = Gate::new(config, ManualClock::at(SystemClock::new().wall_us() - age * 1_000_000));
+    let (key, from) = (secrets.key(ROOT, 0), IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let caller = gate.admit(&Attempt { credential: Credential::of(&key), from, action: "" });
+    caller.and_then(|caller| caller.access_token()).expect("a token")
+}
+
+/// Returns the claims of a valid token under another algorithm: `none`, or HS256 with the public key as its secret.
+fn forged(secrets: &Secrets, algorithm: &str) -> String {
+    use aws_lc_rs::hmac;
+    let public = &secrets.jwks()["keys"][0];
+    let header = json!({ "typ": "JWT", "alg": algorithm, "kid": public["kid"] }).to_string();
+    let valid = token(secrets, 0);
+    let signed =
+        format!("{}.{}", URL_SAFE_NO_PAD.encode(header), valid.split('.').nth(1).expect("claims"));
+    let key = URL_SAFE_NO_PAD.decode(public["x"].as_str().expect("a key")).expect("base64");
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
+    format!(
+        "{signed}.{}",
+        if algorithm == "none" { String::new() } else { URL_SAFE_NO_PAD.encode(tag) }
+    )
+}
+
+/// Returns the topics in the lines of a listing.
+fn topics(lines: &[String]) -> Vec<&str> {
+    let listed = lines.iter().filter(|line| !line.starts_with("END|"));
+    listed.map(|line| line.split('|').nth(1).expect("a topic")).collect()
+}
+
+#[test]
+fn no_command_is_carried_out_without_a_valid_credential_and_the_right() {
+    for (at, (line, _)) in COMMANDS.iter().enumerate() {
+        assert_eq!(number(&Command::decode(line.as_bytes()).expect(line)), Some(at));
+    }
+    let owner = Owner::new();
+    let broker = owner.start();
+    let user = json!({ "username": "gone", "password": "correct horse" });
+    owner.ask(&broker, "POST /auth/register", &user);
+    let of_deleted = answer(support::post(broker.http, "/auth/login", &user.to_string()));
+    owner.ask(&broker, "DELETE /auth/users/gone", &json!({}));
+    let invalid = [
+        token(&owner.secrets, ACCESS_SECONDS),
+        token(&Secrets::random(), 0),
+        Secrets::random().key(ROOT, 0),
+        forged(&owner.secrets, "none"),
+        forged(&owner.secrets, "HS256"),
+        of_deleted["access_token"].as_str().expect("a token").to_owned(),
+    ];
+    let without_rights = owner.add_key(&broker, &json!({ "id": "none", "rights": [] }));
+    assert_eq!(logged_in(broker.address, &token(&owner.secrets, 0)).ask("PING|1"), "PONG|1");
+
+    let mut expect = Vec::new();
+    for (line, without_right) in COMMANDS {
+        broker.connect().refused(line, "unauthorized");
+        expect.push(line.split('|').next().expect("a name"));
+        for credential in &invalid {
+            let mut nc = broker.connect();
+            nc.refused(&format!("AUTH|{credential}\n{line}"), "unauthorized");
+            assert_eq!(nc.line(), None, "{line} is not answered");
+            expect.push("AUTH");
+        }
+        let answer = logged_in(broker.address, &without_rights).ask(line);
+        assert!(answer.starts_with(without_right), "{line}: {answer}");
+    }
+    let forbidden = COMMANDS.iter().filter(|(_, answer)| *answer == "ERR|forbidden").count();
+    let refusals = owner.refusals(&broker, expect.len() + forbidden);
+    let (known, strangers): (Vec<_>, Vec<_>) = refusals.iter().partition(|(who, _)| who == "none");
+    assert_eq!(strangers.iter().map(|(_, action)| action).collect::<Vec<_>>(), expect);
+    assert_eq!(known.len(), forbidden, "{known:?}");
+    assert_eq!(owner.root(broker.address).listing("TOPICS|#"), ["END|0"]);
+}
+
+#[test]
+fn a_stranger_gets_a_few_lines_and_a_few_kilobytes() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let mut nc = broker.connect();
+    assert!(nc.refused("ping", "unauthorized").contains("AUTH|id.secret"));
+    let key = owner.secrets.key(ROOT, 0);
+    assert_eq!(nc.ask(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")), "OK");
+    nc.expect("PONG|1");
+
+    let mut nc = broker.connect();
+    nc.send(&["PING|1"; 10].join("\n"));
+    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 3);
+    let mut nc = broker.connect();
+    nc.send_bytes(&[b'x'; 4096]);
+    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 1);
+}
+
+#[test]
+fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let rights = ["read shop/#", "read +/cpu", "write shop/+", "producer till-*", "consumer c1"];
+    let key = owner.add_key(&broker, &json!({ "id": "shop", "rights": rights }));
+    let mut live = logged_in(broker.address, &key);
+    assert_eq!(live.ask("SUBSCRIBE|#"), "OK");
+    let mut root = owner.root(broker.address);
+    root.refused("PRODUCE|$SYS/audit||forged", "forbidden");
+    root.send(
+        &["bank/a", "shop/cpu", "bank/cpu", "bank/b"].map(|t| format!("PRODUCE|{t}||1")).join("\n"),
+    );
+    assert!((0..4).all(|_| root.line().is_some_and(|line| line.starts_with("ACK|"))));
+
+    let mut nc = logged_in(broker.address, &key);
+    nc.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
+    let answers = [(); 4].map(|()| nc.line().expect("an answer")[..3].to_owned());
+    assert_eq!(answers, ["ACK", "ERR", "ERR", "ACK"]);
+    let allowed = ["shop/cpu", "bank/cpu", "shop/a", "shop/b"];
+    assert_eq!(topics(&[(); 4].map(|()| live.line().expect("a record"))), allowed);
+    assert_eq!(topics(&nc.listing("FETCH|#|0")), allowed);
+    for listing in ["LAST|#", "TOPICS|#"] {
+        assert_eq!(BTreeSet::from_iter(topics(&nc.listing(listing))), allowed.into(), "{listing}");
+    }
+    assert_eq!(topics(&nc.listing("FETCH|bank/#|0")), ["bank/cpu"]);
+    for line in ["FETCH|bank/a|0", "LAST|$SYS/#", "REGISTER_PRODUCER|p1", "REGISTER_CONSUMER|c2|1"]
+    {
+        nc.refused(line, "forbidden");
+    }
+    for line in ["REGISTER_PRODUCER|shop:1", "REGISTER_PRODUCER|till-1", "REGISTER_CONSUMER|c1|1"] {
+        assert!(nc.ask(line).starts_with("OK"), "{line}");
+    }
+    owner.ask(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
+    nc.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
+    nc.refused("ACK|shop/a|0|0", "forbidden");
+}
+
+#[test]
+fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
+    let owner = Owner::new();
+    let file = owner.file().display().to_string();
+    let mut cluster = Cluster::planned(3, &["--closed", "--cluster-secret-file", &file]);
+    cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
+    cluster
+        .ids()
+        .into_iter()
+        .for_each(|id| drop(cluster.process(id).wait_for_log("serves clients")));
+    let new = json!({ "id": "shop", "rights": ["read #", "write #"] }).to_string();
+    // The first account needs a report from every broker of the format that it reads.
+    let created = wait_until("a key is created", || {
+        Some(cluster.http(1, &owner.head("POST /auth/keys"), &new))
+            .filter(|(status, _)| *status != 503)
+    });
+    let key = answer(created)["key"].as_str().expect("a key").to_owned();
+    let [mut live, mut waiting, mut writer] = [(); 3].map(|()| logged_in(cluster.client(3), &key));
+    assert_eq!(live.ask("SUBSCRIBE|#"), "OK");
+    assert!(writer.ask("PRODUCE|bank|k|before").starts_with("ACK|"));
+    assert!(live.line().is_some_and(|line| line.ends_with("|before")));
+    waiting.send("FETCH|+/later|0|*|10|20000");
+
+    let less = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
+    answer(cluster.http(1, &owner.head("PATCH /auth/keys/shop"), &less));
+    wait_for("broker 3 has the change", || {
+        writer.ask("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
+    });
+    writer.refused("PRODUCE|bank|k|after", "forbidden");
+    let mut root = owner.root(cluster.client(2));
+    for topic in ["bank", "bank/later", "shop/later"] {
+        assert!(root.ask(&format!("PRODUCE|{topic}|k|after")).starts_with("ACK|"));
+    }
+    for reader in [&mut live, &mut waiting] {
+        assert!(reader.line().is_some_and(|line| line.starts_with("MESSAGE|shop/later|")));
+    }
+
+    answer(cluster.http(2, &owner.head("DELETE /auth/keys/shop"), ""));
+    for mut nc in [live, writer] {
+        assert!(nc.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
+        assert_eq!(nc.line(), None);
+    }
+}
+
+#[test]
+fn accounts_and_their_deletion_survive_a_kill() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let key = owner.add_key(&broker, &json!({ "id": "shop", "rights": ["viewer"] }));
+    owner.ask(&broker, "DELETE /auth/keys/producer", &json!({}));
+    broker.kill();
+    let broker = owner.start();
+    assert_eq!(logged_in(broker.address, &key).listing("TOPICS|#"), ["END|0"]);
+    broker.connect().refused(&format!("AUTH|{}", owner.secrets.key("producer", 0)), "unauthorized");
+}
+
+#[test]
+fn an_account_over_its_limits_waits_or_is_told_to_come_back() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let limits = json!({ "connections": 1, "bytes_per_second": 10 });
+    let key = owner.add_key(&broker, &json!({ "id": "slow", "rights": [], "limits": limits }));
+    let mut slow = logged_in(broker.address, &key);
+    broker.connect().refused(&format!("AUTH|{key}"), "busy");
+    // At ten bytes a second, this line would take a quarter of an hour.
+    slow.send(&format!("PING|{}", "x".repeat(9000)));
+    assert_eq!(owner.root(broker.address).ask("PING|1"), "PONG|1");
+    slow.socket.set_nonblocking(true).expect("a socket");
+    assert!(slow.try_line().is_err(), "no answer yet");
+    slow.socket.set_nonblocking(false).expect("a socket");
+    owner.ask(&broker, "PATCH /auth/keys/slow", &json!({ "limits": {} }));
+    assert!(slow.line().is_some_and(|line| line.starts_with("PONG|")));
+}
