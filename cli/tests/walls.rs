@@ -312,7 +312,7 @@ fn only_the_gate_of_the_broker_creates_callers() {
         &["Gate::new"],
         false,
         &[
-            door("broker/src/broker.rs", "creates the one gate of a broker"),
+            door("broker/src/opening.rs", "creates the one gate of a broker"),
             door("sim/src/", "simulated brokers are open"),
         ],
     );
