@@ -140,6 +140,24 @@ fn a_lone_broker_that_others_can_reach_is_closed_and_prints_a_link() {
 }
 
 #[test]
+fn no_link_is_printed_once_there_is_a_user() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    let key = read(&file).key(ROOT, 0);
+    let head = format!(
+        "POST /auth/register HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
+    );
+    wait_for("a user is created", || {
+        support::try_http(broker.http, &head, r#"{"username":"ada"}"#).expect("served").0 == 201
+    });
+    broker.kill();
+    let mut broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    assert!(broker.wait_for_log("aklight login-link").contains("the page is at http://127.0.0.1:"));
+    broker.signal("-TERM");
+    assert!(!broker.wait_for_end().1.contains("#login="));
+}
+
+#[test]
 fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
     let (folder, file) = folder();
     let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));

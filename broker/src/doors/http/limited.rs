@@ -58,7 +58,7 @@ pub(super) const HEAD_WAIT: Duration = Duration::from_secs(20);
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
 /// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
 /// its client reads nothing for this long.
-pub(super) const CONNECTION_MAX: Duration = Duration::from_secs(60);
+const CONNECTION_MAX: Duration = Duration::from_secs(60);
 
 /// Each kind of request has a limit on how many may run at once. A request over the limit waits this long for its turn,
 /// and is then refused.
@@ -258,10 +258,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // With TLS, a flush and a shutdown also wait for a client that does not read.
+        self.check(context)?;
         Pin::new(&mut self.socket).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
         Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }

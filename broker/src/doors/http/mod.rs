@@ -170,9 +170,8 @@ pub async fn serve(
         let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
             let served = async {
-                let accepted = acceptor
-                    .accept(socket, &place, &door.stopping, limited::CONNECTION_MAX)
-                    .await?;
+                let accepted =
+                    acceptor.accept(socket, &place, &door.stopping, limited::HEAD_WAIT).await?;
                 let is_tls = accepted.is_tls();
                 let (reading, writing) = accepted.split();
                 converse(reading, writing, door, Arc::new(place), is_tls).await
