@@ -12,7 +12,8 @@ use axum::extract::ConnectInfo;
 use super::limited::Lease;
 use super::problem::Problem;
 
-const REFUSAL: &str = "this broker accepts only TLS (--tls required): use https://";
+const REFUSAL: &str =
+    "this broker accepts only TLS (--tls required): use https://, or give the program --ca";
 
 /// Returns `health` with a refusal for all other paths.
 pub(super) fn routes(health: Router, gate: Arc<Gate>) -> Router {
