@@ -353,6 +353,21 @@ mod tests {
     }
 
     #[test]
+    fn a_flood_of_strangers_replaces_only_its_own_connections() {
+        let clock = ManualClock::at(0);
+        let places = Places::for_strangers(4, clock.clone());
+        let take = |last| {
+            clock.advance_us(1);
+            let place = places.take(address(last)).expect("one is idle");
+            place.serve(false);
+            place
+        };
+        let oldest = take(1);
+        let flood: Vec<_> = (0..20).map(|_| take(2)).collect();
+        assert!(!oldest.lost().is_cancelled() && flood[0].lost().is_cancelled());
+    }
+
+    #[test]
     fn the_least_useful_and_longest_quiet_connection_goes_first() {
         let clock = ManualClock::at(0);
         let places = Places::new(5, Duration::from_secs(3), clock.clone());

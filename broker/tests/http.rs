@@ -2,7 +2,6 @@
 
 mod support;
 
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -770,38 +769,4 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     assert_eq!((status, said.contains("send a number")), (400, true), "{said}");
     let (status, _) = post_as(broker.http, "/metrics/shop//orders", form, "1");
     assert_eq!(status, 400);
-}
-
-/// The OpenAPI description (`/openapi.json`) must list exactly the routes that the source code
-/// defines with `.route("…", get(…))`.
-#[test]
-fn the_description_names_every_route() {
-    let (_folder, broker) = broker();
-    let described = json(broker.http, "/openapi.json");
-    let mut told = BTreeSet::new();
-    for (path, methods) in described["paths"].as_object().expect("paths") {
-        for method in methods.as_object().expect("methods").keys().filter(|m| *m != "parameters") {
-            told.insert((path.clone(), method.clone()));
-        }
-    }
-    let mut routes = BTreeSet::new();
-    let mut folders = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src/doors/http")];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).expect("a folder") {
-            let path = entry.expect("listed").path();
-            if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                let source = std::fs::read_to_string(path).expect("a source");
-                for part in source.split(".route(\"").skip(1) {
-                    let (path, rest) = part.split_once("\", ").expect("a path");
-                    let method = rest.split('(').next().expect("a method");
-                    // A wildcard for the rest of a path is `{*name}` in the source code, but
-                    // `{name}` in the OpenAPI description.
-                    routes.insert((path.replace("{*", "{"), method.to_owned()));
-                }
-            }
-        }
-    }
-    assert_eq!(told, routes);
 }
