@@ -4,7 +4,10 @@
 
 use std::sync::Arc;
 
-use argon2::{Algorithm, Argon2, Params, PasswordHasher, PasswordVerifier, Version};
+use argon2::{Algorithm, Argon2, Block, Params, PasswordHash, Version};
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use tokio::sync::Semaphore;
 
 use crate::denial::Denial;
@@ -14,6 +17,11 @@ use crate::secret::random_bytes;
 const COSTS: (u32, u32, u32) = (19_456, 2, 1);
 
 const HASHES_AT_ONCE: usize = 2;
+
+/// The address space that is reserved for a hash, in bytes. glibc returns a block of more than 32 MiB to the system when
+/// it is freed (`M_MMAP_THRESHOLD` in mallopt(3)). It keeps smaller ones: 40 logins made a broker grow to 290 MiB. The
+/// part that a hash does not use takes no memory.
+const MAPPED_BYTES: usize = 33 << 20;
 
 /// The lengths of a password in characters. NIST SP 800-63B asks for at least 8, and for room for 64.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
@@ -37,9 +45,11 @@ impl Hasher {
             return Err(Denial::Invalid(format!("a password has {least} to {most} characters")));
         }
         let password = password.to_owned();
-        self.run(move |argon2| {
-            let hash = argon2.hash_password_with_salt(password.as_bytes(), &random_bytes::<16>());
-            hash.ok().map(|hash| hash.to_string())
+        self.run(move || {
+            let (salt, (m, t, p)) = (random_bytes::<16>(), COSTS);
+            let hash = argon2id(&password, &salt, Params::new(m, t, p, None).ok()?)?;
+            let [salt, hash] = [&salt[..], &hash].map(|bytes| STANDARD_NO_PAD.encode(bytes));
+            Some(format!("$argon2id$v=19$m={m},t={t},p={p}${salt}${hash}"))
         })
         .await
     }
@@ -47,22 +57,27 @@ impl Hasher {
     /// Whether a password has this hash. Without a hash the result is false, and takes just as long.
     pub(crate) async fn verify(&self, password: &str, hash: Option<&str>) -> Result<bool, Denial> {
         let (password, stored) = (password.to_owned(), hash.unwrap_or(NOBODY).to_owned());
-        let fits = self.run(move |argon2| {
-            Some(argon2.verify_password(password.as_bytes(), stored.as_str()).is_ok())
+        let fits = self.run(move || {
+            let stored = PasswordHash::new(&stored).ok()?;
+            let hash = argon2id(
+                &password,
+                stored.salt.as_ref()?.as_ref(),
+                Params::try_from(&stored).ok()?,
+            )?;
+            Some(verify_slices_are_equal(&hash, stored.hash?.as_bytes()).is_ok())
         });
         Ok(fits.await? && hash.is_some())
     }
 
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(Argon2<'_>) -> Option<T> + Send + 'static,
+        work: impl FnOnce() -> Option<T> + Send + 'static,
     ) -> Result<T, Denial> {
         let turn = self.0.clone().acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             // The permit is held until the work is done, even if the client no longer waits.
             let _turn = turn;
-            let params = Params::new(COSTS.0, COSTS.1, COSTS.2, None).ok()?;
-            work(Argon2::new(Algorithm::Argon2id, Version::V0x13, params))
+            work()
         });
         done.await.ok().flatten().ok_or_else(|| {
             Denial::Unavailable("this broker cannot hash a password now: try again".to_owned())
@@ -70,8 +85,19 @@ impl Hasher {
     }
 }
 
+fn argon2id(password: &str, salt: &[u8], params: Params) -> Option<[u8; 32]> {
+    let mut memory = Vec::new();
+    memory.try_reserve_exact(params.block_count().max(MAPPED_BYTES / Block::SIZE)).ok()?;
+    memory.resize(params.block_count(), Block::default());
+    let (argon2, mut hash) = (Argon2::new(Algorithm::Argon2id, Version::V0x13, params), [0; 32]);
+    argon2.hash_password_into_with_memory(password.as_bytes(), salt, &mut hash, memory).ok()?;
+    Some(hash)
+}
+
 #[cfg(test)]
 mod tests {
+    use argon2::PasswordVerifier;
+
     use super::*;
 
     #[tokio::test]
@@ -80,7 +106,8 @@ mod tests {
         let hash = hasher.hash("correct horse").await.expect("a hash");
         let shape = |hash: &str| (hash.rsplitn(3, '$').last().map(str::to_owned), hash.len());
         assert_eq!(shape(&hash), shape(NOBODY));
-        assert!(argon2::PasswordHash::new(NOBODY).is_ok(), "a malformed hash would be fast");
+        let by_the_library = Argon2::default().verify_password(b"correct horse", hash.as_str());
+        assert_eq!(by_the_library, Ok(()));
         assert_eq!(hasher.verify("correct horse", Some(&hash)).await, Ok(true));
         assert_eq!(hasher.verify("correct horse ", Some(&hash)).await, Ok(false));
         assert_eq!(hasher.verify("correct horse", None).await, Ok(false));
