@@ -108,7 +108,7 @@ impl Owner {
         wait_until("the refusals are in the audit log", || {
             let lines = root.listing("FETCH|$SYS/audit|0");
             let entries = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
-            let entries = entries.map(|escaped| escaped.replace("\\p", "|"));
+            let entries = entries.map(|escaped| escaped.replace("\\p", "|").replace("\\\\", "\\"));
             let entries = entries.map(|entry| serde_json::from_str::<Value>(&entry).expect(&entry));
             let refused: Vec<_> = entries
                 .filter(|entry| entry["allowed"] == false && entry["from"] == "127.0.0.1")

@@ -4,6 +4,9 @@
 //! replaced connection receives the reason and is closed. If there is none to replace, the new connection receives an
 //! error line and is closed.
 //!
+//! On a closed broker, a connection also needs a place in a small lobby until it has logged in. This bounds the memory
+//! that strangers can take, and keeps them from using up the places of known clients.
+//!
 //! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client leaves,
 //! the replies that are due are still written. When the replies cannot be written, the broker stops reading from the
 //! client.
@@ -29,7 +32,7 @@ use tokio_util::task::TaskTracker;
 use super::LineDoor;
 use super::answers::Answers;
 use super::intake::{Intake, Reading, WORK_MAX};
-use super::login;
+use super::login::{self, Admitted};
 use super::outbox::{Outbox, Writing};
 use crate::places::{Noting, Place, Places};
 use crate::tls::{Accepted, Acceptor};
@@ -41,6 +44,13 @@ const LINGER: Duration = Duration::from_secs(1);
 /// A refused connection stays open briefly, so that the client can read the error message. At most this many stay open
 /// at once. Any others are closed as soon as the message is sent.
 const REFUSALS_MAX: usize = 64;
+
+/// The maximum number of connections to a closed broker that have not logged in yet. One takes up to 30 KiB with TLS.
+const LOBBY_MAX: usize = 256;
+
+/// How long a connection may stay in a full lobby. A login with TLS takes less, even between two continents. Before
+/// that, a connection is replaced only if its address has more than its share of the lobby.
+const LOBBY_TIME: Duration = Duration::from_secs(1);
 
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -89,7 +99,9 @@ pub async fn serve(
 ) {
     let store = &door.store;
     let fault = store.fault();
-    let places = Places::new(connections_max, QUIET, clock);
+    let places = Places::new(connections_max, QUIET, clock.clone());
+    let lobby =
+        (!store.gate().is_open()).then(|| Places::new(LOBBY_MAX, LOBBY_TIME, clock.clone()));
     let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
     let connections = TaskTracker::new();
     while let Some(accepted) = store.stopping().run_until_cancelled(listener.accept()).await {
@@ -104,6 +116,16 @@ pub async fn serve(
         if *fault.borrow() == Some(Fault::Dead) {
             continue;
         }
+        let in_lobby = lobby.as_ref().map(|lobby| lobby.take(peer.ip()));
+        if let Some(None) = in_lobby {
+            store.stats().connections_refused.inc();
+            drop(say_and_close(
+                socket,
+                ErrorCode::Busy.with("too many clients are logging in: try again"),
+            ));
+            continue;
+        }
+        let in_lobby = in_lobby.flatten().inspect(|place| place.serve(false));
         let Some(place) = places.take(peer.ip()) else {
             store.stats().connections_refused.inc();
             // `refuse` sends the client an error message. If that fails, the failure is ignored, because a client that
@@ -121,7 +143,9 @@ pub async fn serve(
         let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
             door.store.stats().connections.inc();
-            if let Err(error) = converse_on(socket, &acceptor, door.clone(), place).await {
+            if let Err(error) =
+                converse_on(socket, &acceptor, door.clone(), (place, in_lobby)).await
+            {
                 note_end(&door, peer, &error);
             }
             door.store.stats().connections.dec();
@@ -134,43 +158,59 @@ pub async fn serve(
     }
 }
 
+/// Serves a new connection. `in_lobby` is its place among those that have not logged in, if the broker is closed.
 async fn converse_on(
     socket: TcpStream,
     acceptor: &Acceptor,
     door: Arc<LineDoor>,
-    place: Place,
+    (place, in_lobby): (Place, Option<Place>),
 ) -> io::Result<()> {
+    let place = Arc::new(place);
+    // In a box, the state of a handshake and a login is freed when they are over.
+    let entering = Box::pin(enter(socket, acceptor, &door, &place));
+    let entered = match in_lobby {
+        Some(in_lobby) => in_lobby.lost().run_until_cancelled(entering).await.unwrap_or(Ok(None)),
+        None => entering.await,
+    };
+    let Some(client) = entered? else { return Ok(()) };
+    // The box keeps the task of a stranger small.
+    Box::pin(serve_client(client, door, place)).await
+}
+
+/// Performs the TLS handshake if the client asks for one, and admits the client.
+async fn enter(
+    socket: TcpStream,
+    acceptor: &Acceptor,
+    door: &LineDoor,
+    place: &Arc<Place>,
+) -> io::Result<Option<Client>> {
     socket.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
     let (gate, stopping) = (door.store.gate(), door.store.stopping());
     let silence_max = if gate.is_open() { Duration::MAX } else { login::LOGIN_WAIT };
-    let (reading, writing, place) = match acceptor
-        .accept(socket, &place, stopping, silence_max)
-        .await?
-    {
+    let (reading, writing) = match acceptor.accept(socket, place, stopping, silence_max).await? {
         Accepted::Plain(socket) if acceptor.is_required() => {
             let text = "this broker accepts only TLS (--tls required): give the program --ca";
             gate.refuse(place.from(), "connect in plain text", &Denial::Forbidden(text.to_owned()));
             let refused = say_and_close(socket, ErrorCode::Unauthorized.with(text))?;
-            return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(()));
+            return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(())).map(|()| None);
         }
         // The halves of a plain socket are not boxed twice, because every read and write passes through them.
         Accepted::Plain(socket) => noting(socket.into_split(), place),
         encrypted @ Accepted::Tls(_) => noting(encrypted.split(), place),
     };
-    converse(reading, writing, door, place).await
+    log_in(reading, writing, door, place).await
 }
 
 /// Makes both halves of a connection record the client's activity in its place.
-fn noting<R, W>((reading, writing): (R, W), place: Place) -> (Reading, Writing, Arc<Place>)
+fn noting<R, W>((reading, writing): (R, W), place: &Arc<Place>) -> (Reading, Writing)
 where
     R: AsyncRead + Send + Sync + Unpin + 'static,
     W: AsyncWrite + Send + Sync + Unpin + 'static,
 {
-    let place = Arc::new(place);
     let reading = Box::new(Noting { under: reading, place: place.clone() });
-    (reading, Box::new(Noting { under: writing, place: place.clone() }), place)
+    (reading, Box::new(Noting { under: writing, place: place.clone() }))
 }
 
 /// Serves one client over any bidirectional byte stream. Returns when either side ends the connection, or
@@ -179,25 +219,48 @@ where
 /// # Errors
 /// When the client has disconnected, or the broker has cut it off ([`io::ErrorKind::TimedOut`]).
 pub async fn converse(
-    mut reading: Reading,
-    mut writing: Writing,
+    reading: Reading,
+    writing: Writing,
     door: Arc<LineDoor>,
     place: Arc<Place>,
 ) -> io::Result<()> {
-    let ended = door.store.stopping().child_token();
+    let Some(client) = log_in(reading, writing, &door, &place).await? else { return Ok(()) };
+    serve_client(client, door, place).await
+}
+
+/// A connection that was admitted.
+struct Client {
+    reading: Reading,
+    writing: Writing,
+    admitted: Admitted,
+}
+
+/// Admits the client. Returns `None` if the connection has ended before that.
+async fn log_in(
+    mut reading: Reading,
+    mut writing: Writing,
+    door: &LineDoor,
+    place: &Place,
+) -> io::Result<Option<Client>> {
     // A connection that has not logged in gives its place to any other client that needs it.
     place.serve(false);
     let admitted = tokio::select! {
         biased;
         admitted = login::admit(&door.store, place.from(), &mut reading, &mut writing) => admitted?,
-        () = place.lost().cancelled() => return Ok(()),
-        () = ended.cancelled() => return Ok(()),
+        () = place.lost().cancelled() => return Ok(None),
+        () = door.store.stopping().cancelled() => return Ok(None),
     };
     let Some(admitted) = admitted else {
         let closed = async { writing.shutdown().await.and(read_to_end(reading).await) };
-        return timeout(LINGER, closed).await.unwrap_or(Ok(()));
+        return timeout(LINGER, closed).await.unwrap_or(Ok(())).map(|()| None);
     };
     place.serve(true);
+    Ok(Some(Client { reading, writing, admitted }))
+}
+
+async fn serve_client(client: Client, door: Arc<LineDoor>, place: Arc<Place>) -> io::Result<()> {
+    let Client { reading, writing, admitted } = client;
+    let ended = door.store.stopping().child_token();
     let access = door.store.access(admitted.caller.clone());
     let (queue, work) = mpsc::channel(WORK_MAX);
     let out = Outbox::new(writing, door.limits.stalled_max);
