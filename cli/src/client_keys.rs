@@ -44,7 +44,7 @@ impl ClientKeys {
         self.0.join(id).join("ca.pem")
     }
 
-    /// Writes the files that are missing or out of date. Returns a remark for each key that was left as it is.
+    /// Brings the files up to date. Returns a remark for each key that was left as it is.
     pub fn write(&self, secrets: &Secrets) -> anyhow::Result<Vec<String>> {
         let mut remarks = Vec::new();
         for id in [PRODUCER_KEY, CONSUMER_KEY] {
@@ -63,7 +63,8 @@ impl ClientKeys {
     /// Returns false if the key's file holds a key that this module has not derived.
     fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
         DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(self.0.join(id))?;
-        update(&self.ca_file(id), &secrets.authorities_pem())?;
+        // A certificate's signature is random, so the old file cannot be compared with the new text.
+        replace(&self.ca_file(id), &secrets.authorities_pem())?;
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
         let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
         let (old, new) = (read(&file)?, secrets.key(id, 0));

@@ -276,7 +276,7 @@ fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
     let flag = format!("--cluster-secret-file={}", path("secret").display());
     let write =
         || stdout_of(&["secret", "client-keys", path("keys").to_str().expect("text"), &flag]);
-    let files = ["producer/producer.key", "consumer/consumer.key", "consumer/ca.pem"];
+    let files = ["producer/producer.key", "consumer/consumer.key"];
     let texts = || files.map(|name| read(&path("keys").join(name)));
     write();
     let first = texts();
@@ -286,8 +286,8 @@ fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
     fs::write(path("keys/producer/producer.key"), "producer.renewed\n").expect("written");
     fs::remove_file(path("secret")).expect("removed");
     assert!(write().contains("producer.key is kept"));
-    let [producer, consumer, ca] = texts();
-    assert!(producer == "producer.renewed" && consumer != first[1] && ca != first[2]);
+    let [producer, consumer] = texts();
+    assert!(producer == "producer.renewed" && consumer != first[1]);
 }
 
 #[test]
