@@ -203,6 +203,8 @@ pub struct HttpConfig {
     pub is_insecure: bool,
     /// Whether plain text is refused (`--tls required`).
     pub requires_tls: bool,
+    /// Whether the broker has a certificate of the user's own (`--tls-cert`).
+    pub has_own_certificate: bool,
 }
 
 /// The limits for clients.
@@ -332,6 +334,7 @@ impl BrokerArgs {
                 public_url: self.security.public_url.clone(),
                 is_insecure: self.security.insecure,
                 requires_tls: self.security.tls == TlsMode::Required,
+                has_own_certificate: self.security.tls_cert.is_some(),
             },
             security: self.security.clone(),
             listen_peer: None,

@@ -130,7 +130,9 @@ pub(crate) async fn link(
     let name = username.as_deref().or(store.caller().account_name()).unwrap_or(ROOT);
     let url = shared.config.public_url.clone().unwrap_or_else(|| {
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let scheme = if lease.is_tls { "https" } else { "http" };
+        // Commands use TLS whenever they have the secret, but a browser does not trust the cluster's own authority.
+        let is_for_browsers = shared.config.requires_tls || shared.config.has_own_certificate;
+        let scheme = if lease.is_tls && is_for_browsers { "https" } else { "http" };
         format!("{scheme}://{}", host.unwrap_or("localhost"))
     });
     Ok(Json(json!({ "link": store.link_for(name, &url).await?, "expires_in": LINK_SECONDS })))
