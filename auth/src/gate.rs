@@ -199,7 +199,13 @@ impl Gate {
             })?,
             Credential::Signed(signature) => {
                 signature.check_time(self.known.now())?;
-                key(&view, &signature.id, |derived| signature.fits(derived))?
+                let fitting = key(&view, &signature.id, |derived| signature.fits(derived));
+                fitting.map_err(|denial| match denial {
+                    Denial::Unauthorized(text) => Denial::Unauthorized(format!(
+                        "the request was changed after it was signed, or {text}"
+                    )),
+                    other => other,
+                })?
             }
             Credential::Token(token) => self.token(&view, token, Purpose::Access)?,
             Credential::Session(token) => self.token(&view, token, Purpose::Session)?,

@@ -143,8 +143,8 @@ impl Caller {
         Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
     }
 
-    /// Prepares a change of a key that gives it a new secret. Also returns the new key as `id.secret`. A key that renews
-    /// itself could not ask for that afterwards.
+    /// Prepares a change of a key that gives it a new secret. Also returns the new key as `id.secret`. A key that
+    /// renews itself could not ask for that afterwards.
     ///
     /// # Errors
     /// As [`Self::edit`].

@@ -48,7 +48,7 @@ pub struct Signature {
     /// The time of signing, in Unix seconds.
     time: u64,
     /// The texts that the client may have signed: one for each form of the query.
-    texts: [String; 2],
+    texts: [String; 3],
     hex: String,
 }
 
@@ -85,8 +85,10 @@ impl Signature {
             names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
         let (method, path, body) =
             (request.method, request.path_for(service), request.body_hash()?);
-        // Some clients sign the query as it was written. Both forms have the same meaning, so both are accepted.
-        let texts = [encoded_again, str::to_owned].map(|form| {
+        // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
+        // these forms have the same meaning, so all are accepted.
+        let with_bars = |text: &str| text.replace("%7C", "|");
+        let texts = [encoded_again, str::to_owned, with_bars].map(|form| {
             let query = request.sorted_query(form);
             let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}");
             format!("{SIGV4_SCHEME}\n{stamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
@@ -204,7 +206,7 @@ mod tests {
             "7f715b97636cbccb7cd054a1f3ddf4d3ef19126b6ded3b6d543fd2b703e101a4",
         ),
         (
-            SignedRequest { query: "match=a/%2B|b/%23&from=", ..GET },
+            SignedRequest { query: "match=a/%2B%7Cb/%23&from=", ..GET },
             "execute-api",
             "ca153a79e8c67938495b20d35482de97f0b7c2b9b2682655ca4d46b848c188cb",
         ),

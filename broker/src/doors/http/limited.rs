@@ -6,7 +6,8 @@
 //! - A connection that has shown a valid credential moves to the [`KNOWN_MAX`] places of known callers.
 //! - An event stream moves to the [`STREAMS_MAX`] places of streams.
 //!
-//! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its reply.
+//! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
+//! reply.
 //!
 //! Only a few slow requests of each kind run at the same time ([`Turns`]). Even all kinds together cannot occupy
 //! all connections, so health checks are always answered.

@@ -9,7 +9,8 @@
 //! - `/`, `/page/…`: the web page: `page`
 //! - `/openapi.json`: the description of all of these
 //!
-//! The table in `routes` lists every route, and what it needs of a client. `admission` checks that before a handler runs.
+//! The table in `routes` lists every route, and what it needs of a client. `admission` checks that before a handler
+//! runs.
 
 mod admission;
 mod api;

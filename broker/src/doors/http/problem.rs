@@ -1,9 +1,9 @@
 //! The error reply to an HTTP request: `{"error": "…"}` and a status.
 //!
-//! The status is 400 if the request is invalid, 401 if its credential is missing or not valid, 403 if it is not allowed,
-//! 404 if the thing does not exist, 409 if the present state of the cluster does not allow the request, 415 if the body
-//! is not JSON, 429 if the caller has reached a limit, 500 if this broker is broken, and 503 if the client should try
-//! again.
+//! The status is 400 if the request is invalid, 401 if its credential is missing or not valid, 403 if it is not
+//! allowed, 404 if the thing does not exist, 409 if the present state of the cluster does not allow the request, 415 if
+//! the body is not JSON, 429 if the caller has reached a limit, 500 if this broker is broken, and 503 if the client
+//! should try again.
 
 use std::time::Duration;
 
