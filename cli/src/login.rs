@@ -1,9 +1,9 @@
 //! How a command logs in: with the flags of every client, or with the cluster's secret.
 //!
-//! The secret gives the key `root` and the cluster's certificate authority. On a broker's own machine no flag is needed:
-//! a command looks for the secret in the usual data folders. It uses such a secret only if a broker at a loopback address
-//! shows a certificate that was issued from it. So the key `root` never reaches another program, and a secret that
-//! another cluster has left behind does no harm.
+//! The secret gives the key `root` and the cluster's certificate authority. On a broker's own machine no flag is
+//! needed: a command looks for the secret in the usual data folders. It uses such a secret only if a broker at a
+//! loopback address shows a certificate that was issued from it. So the key `root` never reaches another program, and a
+//! secret that another cluster has left behind does no harm.
 
 use std::path::PathBuf;
 
@@ -15,8 +15,9 @@ use clap::Args;
 use tokio::net::lookup_host;
 
 /// What a user can do after a failed login.
-pub const ADVICE: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with --ca FILE; \
-or give --cluster-secret-file FILE. On a broker's own machine, a user who may read its data folder needs no flag.";
+pub const ADVICE: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with \
+--ca FILE; or give --cluster-secret-file FILE. On a broker's own machine, a user who may read its data folder needs \
+no flag.";
 
 /// The flags with which a command logs in.
 #[derive(Debug, Clone, Args)]
@@ -30,7 +31,7 @@ pub struct CommandLoginArgs {
 }
 
 impl CommandLoginArgs {
-    /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over what a secret gives.
+    /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over a secret.
     pub async fn at(&self, addresses: &[String]) -> anyhow::Result<Login> {
         let given = self.client.login();
         match self.secrets()? {

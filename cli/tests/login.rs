@@ -258,7 +258,10 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
 
     let key = scene.renew("shop");
     send(&mut link, RECORDS / 2..RECORDS);
-    let is_refusal = |event: &&LinkEvent| matches!(event, LinkEvent::Disconnected { reason, .. } if reason.contains("unauthorized"));
+    let is_refusal = |event: &&LinkEvent| match event {
+        LinkEvent::Disconnected { reason, .. } => reason.contains("unauthorized"),
+        _ => false,
+    };
     drive(&mut link, &mut events, |events| events.iter().filter(is_refusal).count() >= 2);
     assert_eq!(tail.wait().code(), Some(1));
     scene.until_logged("shop", "unauthorized");

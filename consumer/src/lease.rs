@@ -27,8 +27,8 @@
 //! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
 //! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
 //!
-//! The producer id of the turns begins with the id of the consumer's key. So consumers with the same id must use the same
-//! key. With different keys, two of them may both be active until the next renewal.
+//! The producer id of the turns begins with the id of the consumer's key. So consumers with the same id must use the
+//! same key. With different keys, two of them may both be active until the next renewal.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -59,8 +59,8 @@ pub(super) async fn dial(
     }
 }
 
-/// Whether a connection to `broker` can be opened. With TLS, the broker has then shown a trusted certificate. The key is
-/// not sent.
+/// Whether a connection to `broker` can be opened. With TLS, the broker has then shown a trusted certificate. The key
+/// is not sent.
 pub async fn can_connect(config: &ClientConfig, broker: &str) -> bool {
     dial(config, broker).await.is_ok()
 }

@@ -1,7 +1,8 @@
 //! How a client logs in: the key that it presents, and the certificate authorities that it trusts.
 //!
 //! [`LoginArgs`] are the flags, and a [`Login`] says where the key and the certificates are. The client reads the files
-//! again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a program runs.
+//! again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a program
+//! runs.
 //!
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`.
 //! [`Credentials::key_for`] is the only way to the text of a key.
