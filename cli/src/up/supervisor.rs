@@ -43,6 +43,9 @@ use super::service::{Death, Service};
 /// The name that is printed with the messages of `up` itself.
 const OWN_NAME: &str = "up";
 
+/// The part of a login link that precedes its token.
+const LOGIN_MARK: &[u8] = b"#login=";
+
 /// How long a process may take to end after SIGTERM. `docker stop` allows the same time.
 const GRACE_MS: u64 = 10_000;
 
@@ -174,7 +177,14 @@ impl Supervisor {
     fn hear(&mut self) {
         for (n, service) in self.services.iter_mut().enumerate() {
             let name = service.name.clone();
-            service.hear(|line| self.console.line(n, &name, line));
+            service.hear(|line| {
+                // A login link gets an empty line on both sides, so that it stands out among the lines of the start.
+                let has_link = line.windows(LOGIN_MARK.len()).any(|part| part == LOGIN_MARK);
+                let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
+                for line in lines {
+                    self.console.line(n, &name, line);
+                }
+            });
         }
     }
 
