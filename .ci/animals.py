@@ -281,12 +281,12 @@ def an_acknowledgement_reaches_the_consumer(zoo):
     one = f"[...document.querySelectorAll('.alerts')[0].children].find(l => {about})"
     shows(tab, "the alert of leaky is firing", f"!!{one}", RINGING_SECONDS_MAX)
     tab.run(f"{one}.querySelector('.buttons button').click()")
-    shows(tab, "the page says who acknowledged it", f"{one}.innerText.includes('acknowledged by page')")
+    shows(tab, "the page says who acknowledged it", f"{one}.innerText.includes('acknowledged by root')")
     newest = lambda pattern: json.loads(zoo.d.broker.ask(f"LAST|{pattern}")[0][5])
     record = newest("actions/alerts")
     expect("the record is in actions/alerts", (record["action"], record["rule"], record["match"]) == ("acknowledge", "container-failed", topic))
     (taken,) = last_seen("the consumer applies the acknowledgement", SEEN_SECONDS_MAX, lambda: (lambda alert: (
-        alert.get("acknowledged_by") == "page" and alert["state"] == "firing", [alert]))(newest(f"alerts/container-failed/{topic}")))
+        alert.get("acknowledged_by") == "root" and alert["state"] == "firing", [alert]))(newest(f"alerts/container-failed/{topic}")))
     expect("the consumer has applied the acknowledgement", taken["rule"] == "container-failed")
 
 
