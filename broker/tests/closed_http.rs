@@ -535,6 +535,15 @@ fn an_account_is_held_to_its_limits() {
 }
 
 #[test]
+fn a_closed_broker_answers_under_any_name() {
+    let site = Site::closed();
+    for (credential, status) in [(site.root(), "HTTP/1.1 200"), (String::new(), "HTTP/1.1 401")] {
+        let request = format!("GET /metrics HTTP/1.1\r\nHost: mon.example.com\r\n{credential}\r\n");
+        read_until(&mut site.send(&request), status);
+    }
+}
+
+#[test]
 fn strangers_take_no_place_of_a_known_caller_and_little_memory() {
     let site = Site::closed();
     let request = format!("GET /auth/me HTTP/1.1\r\nHost: x\r\n{}\r\n", site.root());

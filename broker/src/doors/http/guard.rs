@@ -11,7 +11,8 @@
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are refused. The broker accepts
 //!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, the
-//!   names in `--http-hosts`, and the host of `--public-url`.
+//!   names in `--http-hosts`, and the host of `--public-url`. A closed broker accepts any name, because such a
+//!   page gets no cookie and is a stranger like any other.
 //! - A POST must be JSON (see `body`), because a page can send a form or a text to any address without a
 //!   preflight request. The exception is a custom metric, which scripts may send as a bare number. Browsers
 //!   send the `Origin` with such a request too, so a page of another site is still refused.
@@ -42,13 +43,19 @@ pub(super) struct Guard {
     hosts: Vec<String>,
     /// The host and port of `--public-url`.
     public: Option<String>,
+    is_open: bool,
 }
 
 impl Guard {
     /// Creates a guard that also accepts the names in `hosts`, and the host of `public_url`.
-    pub(super) fn new(started: Started, hosts: &[String], public_url: Option<&str>) -> Self {
+    pub(super) fn new(
+        started: Started,
+        hosts: &[String],
+        public_url: Option<&str>,
+        is_open: bool,
+    ) -> Self {
         let public = public_url.and_then(|url| url.split_once("://")?.1.split('/').next());
-        Self { started, hosts: hosts.to_vec(), public: public.map(str::to_owned) }
+        Self { started, hosts: hosts.to_vec(), public: public.map(str::to_owned), is_open }
     }
 
     /// Checks whether a request may read and change data. If not, returns the reason.
@@ -80,7 +87,7 @@ impl Guard {
                 )));
             }
         }
-        if self.knows(name_of(host)) {
+        if !self.is_open || self.knows(name_of(host)) {
             return Ok(());
         }
         Err(Problem::forbidden(format!(
@@ -129,6 +136,7 @@ mod tests {
             Started::default(),
             &["mon.example.com".into()],
             Some("http://localhost:7070"),
+            true,
         );
         let mut map = HeaderMap::new();
         for (name, value) in headers {

@@ -136,7 +136,12 @@ impl HttpDoor {
         gate: Arc<Gate>,
     ) -> Self {
         let shared = Arc::new(Common {
-            guard: Guard::new(store.clone(), &config.hosts, config.public_url.as_deref()),
+            guard: Guard::new(
+                store.clone(),
+                &config.hosts,
+                config.public_url.as_deref(),
+                gate.is_open(),
+            ),
             known: Places::new(limited::KNOWN_MAX, Duration::ZERO, clock.clone()),
             turns: Turns::new(&clock),
             api: Api::new(clock),
