@@ -75,6 +75,9 @@ pub struct Account {
     /// The limits.
     #[serde(default)]
     pub limits: AccountLimits,
+    /// The account that has created this one, unless that was an administrator of everything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
     /// A number that changes with the password or the key's secret. Credentials of another generation are invalid. It
     /// is random, so an account that is deleted and created again does not revive old credentials.
     pub(crate) generation: u64,
@@ -101,8 +104,18 @@ impl Account {
     }
 
     fn first(name: String, kind: AccountKind) -> Self {
-        let (rights, limits, held) = Default::default();
-        Self { name, kind, rights, limits, generation: 0, revision: 0, password: None, held }
+        let (rights, limits, created_by, held) = Default::default();
+        Self {
+            name,
+            kind,
+            rights,
+            limits,
+            created_by,
+            generation: 0,
+            revision: 0,
+            password: None,
+            held,
+        }
     }
 
     /// Returns a copy that is to be changed.

@@ -4,8 +4,8 @@
 //! secret, or the name of an account that does not exist, because that may be a password in the wrong field.
 //!
 //! Strangers must not be able to fill the disk, or to make retention delete other records. So refusals are recorded up
-//! to a rate. The next entry says how many were left out. Refusals can take only half of the queue, so that they
-//! cannot push out the entry of a change.
+//! to a rate, and so are the actions of accounts that are not administrators. The next entry says how many were left
+//! out. These entries can take only half of the queue, so that they cannot push out the entry of an administrator.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -33,6 +33,9 @@ const TEXT_BYTES_MAX: usize = 512;
 /// writes about 25 MB.
 const REFUSALS_OF_ONE: Quota = Quota::per_hour(NonZeroU32::new(1000).expect("not zero"));
 const REFUSALS_OF_ALL: Quota = Quota::per_hour(NonZeroU32::new(4000).expect("not zero"));
+
+/// How many allowed actions are recorded in an hour for an account that is not an administrator.
+const ACTIONS_OF_ONE: Quota = REFUSALS_OF_ONE;
 
 /// One entry of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -68,6 +71,7 @@ pub(crate) struct Audit {
     queued: Notify,
     refusals_of_one: Rates<IpAddr>,
     refusals_of_all: Rate,
+    actions_of_one: Rates<String>,
     /// A program presents its key with every HTTP request. Its login is recorded once an hour for each address.
     logins: Rates<(String, IpAddr)>,
 }
@@ -79,6 +83,7 @@ impl Audit {
             queued: Notify::new(),
             refusals_of_one: Rates::new(REFUSALS_OF_ONE, &clock),
             refusals_of_all: Rate::new(REFUSALS_OF_ALL, &clock),
+            actions_of_one: Rates::new(ACTIONS_OF_ONE, &clock),
             logins: Rates::new(Quota::per_hour(NonZeroU32::MIN), &clock),
             clock,
         }
@@ -86,6 +91,14 @@ impl Audit {
 
     pub(crate) fn allowed(&self, who: &str, from: IpAddr, action: &str) {
         self.push(Some(who), from, action, None, QUEUE_MAX);
+    }
+
+    /// Like [`Self::allowed`], for an account that is not trusted with the space of the log.
+    pub(crate) fn allowed_up_to_a_rate(&self, who: &str, from: IpAddr, action: &str) {
+        match self.actions_of_one.take(&who.to_owned()) {
+            Ok(()) => self.push(Some(who), from, action, None, QUEUE_MAX / 2),
+            Err(_) => self.queue.lock().left_out += 1,
+        }
     }
 
     pub(crate) fn admitted(&self, who: &str, from: IpAddr, action: &str) {

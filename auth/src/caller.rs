@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::Pattern;
 use tokio::time::{sleep, timeout};
 
 use crate::account::{ANYBODY, Account, AccountLimits};
 use crate::denial::Denial;
 use crate::known::{Identity, Known};
-use crate::rights::Rights;
+use crate::rights::{Permission, Rights};
 use crate::throttle::{CountedConnection, Meter};
 
 /// How often a waiting caller looks at the clock, which may have been set while it waited.
@@ -92,7 +93,11 @@ impl Caller {
 
     /// Records in the audit log that the caller was allowed to do something. `action` must not contain a secret.
     pub fn record(&self, action: &str) {
-        self.known.audit.allowed(self.name(), self.address, action);
+        if self.rights().is_ok_and(|rights| rights.has(Permission::Admin, &Pattern::all())) {
+            self.known.audit.allowed(self.name(), self.address, action);
+        } else {
+            self.known.audit.allowed_up_to_a_rate(self.name(), self.address, action);
+        }
     }
 
     /// Records in the audit log that the caller was refused, and returns the reason.

@@ -1,7 +1,8 @@
 //! The gate: the one place where a credential is checked and a [`Caller`] is created.
 //!
-//! An open gate admits everybody with all rights, whatever credential they present. A closed gate admits keys, access
-//! tokens and sessions. The address of a client decides nothing, because a proxy or a container engine replaces it.
+//! An open gate admits everybody with all rights. It looks at no credential but the key `root`, which is needed to see
+//! existing keys. A closed gate admits keys, signatures, access tokens and sessions. The address of a client decides
+//! nothing, because a proxy or a container engine replaces it.
 //!
 //! Guesses at passwords are limited. Guesses at keys and tokens are not: they cannot succeed, and a limit would let one
 //! stranger lock out all programs behind the same proxy.
@@ -184,9 +185,19 @@ impl Gate {
     /// # Errors
     /// As [`Self::admit`].
     pub fn try_admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
-        if self.is_open {
-            return Ok(Caller { known: self.known.clone(), address: attempt.from, identity: None });
+        if !self.is_open {
+            return self.identify(attempt);
         }
+        let is_root = matches!(attempt.credential, Credential::Key { id: ROOT, .. });
+        let root = is_root.then(|| self.identify(attempt).ok()).flatten();
+        Ok(root.unwrap_or_else(|| Caller {
+            known: self.known.clone(),
+            address: attempt.from,
+            identity: None,
+        }))
+    }
+
+    fn identify(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
         let view = self.known.view();
         let identity = match attempt.credential {
             Credential::None => {

@@ -2,8 +2,10 @@
 //!
 //! The functions here check a request and return a [`DirectoryChange`]. The store writes it to the metadata.
 //!
-//! One rule covers all of it: an administrator manages the accounts whose rights it could grant itself. To manage an
-//! account includes to see its key and to make a link for it, so any other rule would let somebody gain rights.
+//! To manage an account includes to see its key and to make a link for it. So an administrator manages only accounts
+//! whose rights it could grant itself. An administrator with less than the role `admin` must also have created the
+//! account, and nobody else may change that account's rights. Otherwise it could keep a credential of the account, and
+//! gain the rights that somebody gives to the account later.
 
 use std::sync::Arc;
 
@@ -63,11 +65,19 @@ pub struct NewSession {
     pub token: String,
 }
 
-fn manages(rights: &Rights, account: &Account) -> bool {
-    rights.manages_accounts() && account.rights.iter().all(|grant| rights.may_grant(grant))
-}
-
 impl Caller {
+    /// Whether the caller manages all accounts, and not only those that it has created.
+    fn is_full_administrator(&self, rights: &Rights) -> bool {
+        // The secret of an open broker must still protect the cluster after the broker is closed.
+        let is_stranger = self.identity.is_none() && self.known.has_secret;
+        !is_stranger && "admin".parse().is_ok_and(|role| rights.may_grant(&role))
+    }
+
+    fn manages(&self, rights: &Rights, account: &Account) -> bool {
+        (account.created_by.as_deref() == Some(self.name()) || self.is_full_administrator(rights))
+            && account.rights.iter().all(|grant| rights.may_grant(grant))
+    }
+
     fn as_administrator(&self, action: &str) -> Result<Rights, Denial> {
         self.check(action, "admin #", Rights::manages_accounts)
     }
@@ -80,7 +90,7 @@ impl Caller {
         let rights = self.as_administrator(&format!("list the {}s", kind.name()))?;
         let view = self.known.view();
         let all = view.directory()?.accounts();
-        Ok(all.filter(|one| one.kind == kind && manages(&rights, one)).cloned().collect())
+        Ok(all.filter(|one| one.kind == kind && self.manages(&rights, one)).cloned().collect())
     }
 
     /// Returns an account that the caller manages. `verb` says what the caller wants to do with it.
@@ -96,8 +106,8 @@ impl Caller {
         let account = account.filter(|account| account.kind == kind);
         let account = account
             .ok_or_else(|| Denial::NotFound(format!("there is no {} {name}", kind.name())))?;
-        let action = format!("{verb} the {} {name}, which has other rights", kind.name());
-        self.check(action, "admin", |rights| manages(rights, &account))?;
+        let action = format!("{verb} the {} {name}", kind.name());
+        self.check(action, "admin", |rights| self.manages(rights, &account))?;
         Ok(account)
     }
 
@@ -111,7 +121,7 @@ impl Caller {
         name: &str,
         edit: AccountEdit,
     ) -> Result<DirectoryChange, Denial> {
-        self.as_administrator(&format!("create a {}", kind.name()))?;
+        let rights = self.as_administrator(&format!("create a {}", kind.name()))?;
         let name = normal_name(name)?;
         if kind == AccountKind::Key {
             self.need_secret()?;
@@ -124,7 +134,9 @@ impl Caller {
             let text = format!("a cluster has at most {ACCOUNTS_MAX} users and keys: delete one");
             return Err(Denial::Conflict(text));
         }
-        let account = self.edited(Account::new(name, kind), edit).await?;
+        let mut account = Account::new(name, kind);
+        account.created_by = (!self.is_full_administrator(&rights)).then(|| self.name().to_owned());
+        let account = self.edited(account, edit).await?;
         Ok(DirectoryChange::Put { account, replaces: None })
     }
 
@@ -179,6 +191,12 @@ impl Caller {
                 let text = format!("an account has at most {GRANTS_MAX} rights: use wildcards");
                 return Err(Denial::Invalid(text));
             }
+            if let Some(creator) = account.created_by.as_ref().filter(|name| *name != self.name()) {
+                return Err(Denial::Conflict(format!(
+                    "{creator} has created {0} and may know its credentials: to give {0} other rights, delete it and create it again",
+                    account.name
+                )));
+            }
             for grant in &grants {
                 self.check(format!("grant '{grant}'"), grant, |rights| rights.may_grant(grant))?;
             }
@@ -230,10 +248,15 @@ impl Caller {
     /// Returns a link that logs a browser in as a user, once and within an hour. `url` is the address of the page.
     ///
     /// # Errors
-    /// When there is no such user, or the caller does not manage it. Only `root` gets a link for `root`.
+    /// When there is no such user, or the caller does not manage it. A link for `root` needs the key `root`.
     pub fn link_for(&self, name: &str, url: &str) -> Result<String, Denial> {
         let (name, generation) = if name == ROOT {
-            self.check("make a link for root", "the key root", Rights::is_unlimited)?;
+            self.need_secret()?;
+            // A session or a token of `root` must not be able to prolong itself, because `root` has no generation.
+            if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
+                let text = "a link for root needs the key root: run `aklight login-link` on the broker's machine";
+                return Err(self.refuse("make a link for root", Denial::Forbidden(text.to_owned())));
+            }
             (ROOT.to_owned(), 0)
         } else {
             let user = self.managed("make a link for", AccountKind::User, name)?;

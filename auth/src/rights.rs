@@ -253,6 +253,15 @@ impl Rights {
         self.may_use(id, |right| matches!(right, Right::Consumer(ids) if ids.has(id)))
     }
 
+    /// Returns the prefix of the account's own ids, if it may use this consumer id only because of that prefix.
+    #[must_use]
+    pub fn own_consumer_prefix(&self, id: &str) -> Option<&str> {
+        let Held { rights, own_ids, .. } = &**self.0.as_ref()?;
+        let is_granted =
+            rights.iter().any(|right| matches!(right, Right::Consumer(ids) if ids.has(id)));
+        (!is_granted && id.starts_with(own_ids)).then_some(own_ids)
+    }
+
     fn may_use(&self, id: &str, allows: impl Fn(&Right) -> bool) -> bool {
         let Some(held) = &self.0 else { return true };
         id.starts_with(&held.own_ids) || held.rights.iter().any(allows)

@@ -146,6 +146,7 @@ fn a_token_expires_and_is_not_renewed_by_itself() {
     broker.pass(ACCESS_SECONDS - 1);
     let caller = broker.with(&token).expect("still valid");
     assert!(is_unauthorized(caller.access_token()) && is_unauthorized(caller.new_session(None)));
+    assert!(is_forbidden(caller.link_for(ROOT, "http://a")));
     broker.pass(1);
     assert!(is_unauthorized(caller.rights()) && is_unauthorized(broker.with(&token)));
 }
@@ -178,17 +179,21 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
 async fn an_administrator_cannot_gain_rights_through_another_account() {
     let mut broker = Broker::new();
     broker.add(Key, "small", &["admin shop/#", "read shop/#"]).await;
-    broker.add(Key, "reader", &["read shop/a"]).await;
+    broker.add(User, "new", &[]).await;
     broker.add(Key, "full", &["admin"]).await;
     broker.add(User, "ada", &["viewer"]).await;
     let small = broker.with(&broker.key("small")).expect("admitted");
+    broker.apply(small.create(Key, "reader", edit(&["read shop/a"])).await);
+    let promoted = broker.root().edit(Key, "reader", edit(&["admin"])).await;
+    assert!(matches!(promoted, Err(Denial::Conflict(_))), "small knows its secret");
+    assert!(is_forbidden(small.link_for("new", "http://a")), "it may get rights later");
     let seen = small.accounts(Key).expect("listed");
-    assert_eq!(seen.iter().map(|key| &key.name[..]).collect::<Vec<_>>(), ["reader", "small"]);
+    assert_eq!(seen.iter().map(|key| &key.name[..]).collect::<Vec<_>>(), ["reader"]);
     assert!(is_forbidden(small.reveal_key("full")) && is_forbidden(small.delete(Key, "full")));
     assert!(is_forbidden(small.link_for("ada", "http://a")));
     let password = AccountEdit { password: Some(PASSWORD.to_owned()), ..AccountEdit::default() };
     assert!(is_forbidden(small.edit(User, "ada", password).await));
-    assert!(is_forbidden(small.edit(Key, "small", edit(&["admin"])).await));
+    assert!(is_forbidden(small.edit(Key, "reader", edit(&["admin"])).await));
     assert!(is_forbidden(small.create(Key, "new", edit(&["write shop/#"])).await));
 
     let full = broker.with(&broker.key("full")).expect("admitted");
@@ -198,6 +203,30 @@ async fn an_administrator_cannot_gain_rights_through_another_account() {
     );
     let reader = broker.with(&broker.key("reader")).expect("admitted");
     assert!(is_forbidden(reader.accounts(Key)) && is_forbidden(reader.reveal_key("reader")));
+}
+
+#[tokio::test]
+async fn an_open_broker_gives_away_nothing_that_outlasts_closing_it_unseen() {
+    let (secrets, clock) = (Secrets::random(), ManualClock::at(1));
+    let config = GateConfig { secrets: Some(secrets.clone()), ..GateConfig::OPEN };
+    let mut broker = Broker { gate: Gate::new(config, clock), secrets, ..Broker::new() };
+    broker.gate.set_directory(Arc::default());
+    broker.add(User, "ada", &["admin"]).await;
+    for anybody in [broker.admit(Credential::None), broker.with("root.wrong")] {
+        let anybody = anybody.expect("the broker is open");
+        assert!(is_forbidden(anybody.reveal_key("producer")));
+        assert!([ROOT, "ada"].iter().all(|name| is_forbidden(anybody.link_for(name, "http://a"))));
+        assert!(anybody.create(User, "eve", edit(&["admin"])).await.is_ok());
+    }
+    assert!(broker.root().reveal_key("producer").is_ok());
+}
+
+#[tokio::test]
+async fn an_ordinary_account_cannot_flood_the_audit_log() {
+    let broker = Broker::new();
+    let caller = broker.with(&broker.secrets.key("consumer", 0)).expect("admitted");
+    (0..5000).for_each(|_| caller.record("forget a consumer"));
+    assert_eq!(broker.gate.audit_entries().await.len(), 1 + 1000);
 }
 
 #[tokio::test]

@@ -165,7 +165,6 @@ impl Broker {
         // This cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
-        let needs_link = opening.needs_link(node.store()).await;
         let door = LineDoor::new(node.store().clone(), limits, clock.clone());
         let serving =
             tokio::spawn(line::serve(listener, acceptor, door, connections_max, clock.clone()));
@@ -175,7 +174,7 @@ impl Broker {
                 "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {folder}"
             ),
         );
-        opening.invite(&page, needs_link, clock.wall_ms() / 1000);
+        opening.invite(&page, clock.wall_ms() / 1000);
         let returning = AbortOnDropHandle::new(tokio::spawn(memory::return_unused()));
         Ok(Self {
             node,

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use aklight_auth::{Gate, GateConfig, SECRET_FILE, SecretError, Secrets};
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
+use aklight_store::data_dir;
 use aklight_store::events::Events;
-use aklight_store::{Store, data_dir};
 
 use crate::config::{BrokerConfig, TlsMode, host_of, is_local, is_loopback};
 use crate::tls::Sources;
@@ -120,15 +120,10 @@ impl Opening {
         }
     }
 
-    /// Returns whether the broker prints a login link. It does not when the cluster has a user. One of several brokers
-    /// never does, because it may not know the users yet.
-    pub(crate) async fn needs_link(&self, store: &Store) -> bool {
-        !self.gate.is_open() && self.is_alone && !store.has_users().await
-    }
-
     /// Says how to log in to a closed broker whose page is at `url`. `now` is in Unix seconds. A link gives all rights,
-    /// so it is written only to the process's log, and never to the events, which clients can read.
-    pub(crate) fn invite(&self, url: &str, needs_link: bool, now: u64) {
+    /// so it is written only to the process's log, and never to the events, which clients can read. It is left out
+    /// when the cluster has a user, and by one of several brokers, which may not know the users yet.
+    pub(crate) fn invite(&self, url: &str, now: u64) {
         let Some(file) = self.sources.secret_file.as_ref().filter(|_| !self.gate.is_open()) else {
             return;
         };
@@ -136,7 +131,7 @@ impl Opening {
             "aklight login-link --cluster-secret-file {} --public-url {url}",
             file.display()
         );
-        if needs_link {
+        if self.is_alone && self.gate.users() == 0 {
             tracing::info!("the link below works once, within an hour; `{command}` prints another");
             tracing::info!("to log in, open {}", self.gate.secrets().login_link(url, now));
         } else {

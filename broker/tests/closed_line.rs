@@ -257,6 +257,10 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     for line in ["REGISTER_PRODUCER|shop:1", "REGISTER_PRODUCER|till-1", "REGISTER_CONSUMER|c1|1"] {
         assert!(nc.ask(line).starts_with("OK"), "{line}");
     }
+    let mut many = logged_in(broker.address, &key);
+    let is_registered =
+        |n: &u32| many.ask(&format!("REGISTER_CONSUMER|shop:{n}|1")).starts_with("OK");
+    assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
     owner.ask(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
     nc.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
     nc.refused("ACK|shop/a|0|0", "forbidden");

@@ -170,6 +170,7 @@ impl Node {
         tokio::spawn(control::expire_consumers(store.clone()));
         tokio::spawn(control::keep_audit(store.clone()));
         let compressing = foundation.look_after_logs(&store, stats);
+        store.connect_gate().await;
         let stop_committing = CancellationToken::new();
         let committing = tokio::spawn(sessions.run(stop_committing.clone()));
         Ok(Self {
@@ -337,9 +338,8 @@ impl Foundation<'_> {
     }
 
     async fn metadata(&self, log: Log, begin: Begin) -> Result<Arc<Sessions>, NodeError> {
-        let machine = Arc::new(MetadataMachine::new(log.clone(), self.environment.gate.clone()));
+        let machine = Arc::new(MetadataMachine::new(log.clone()));
         let group = self.start(GroupId::Metadata, log, machine.clone(), begin).await?;
-        machine.tell_gate();
         let expiry = Expiry(self.config.consumer_expiry);
         let sessions = Arc::new(Sessions::new(group, machine, self.stamp.clone(), expiry));
         self.door.set_sessions(sessions.clone());

@@ -33,10 +33,13 @@ impl Store {
         self.gate.admit(attempt)
     }
 
-    /// Returns whether the cluster has a user. A broker that has just started first catches up with its metadata.
-    pub async fn has_users(&self) -> bool {
-        self.glance_at_accounts().await;
-        self.gate.users() > 0
+    /// Gives the gate the accounts at the end of the start. A closed broker first catches up with its metadata, because
+    /// its checkpoint may hold accounts that were deleted since.
+    pub(crate) async fn connect_gate(&self) {
+        if !self.gate.is_open() {
+            self.glance_at_accounts().await;
+        }
+        self.sessions.metadata().connect(self.gate.clone());
     }
 
     /// Admits a user who presents a password.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use aklight_auth::Denial;
 use aklight_common::{Offset, PartitionId};
 use tokio::time::timeout;
 
@@ -12,6 +13,10 @@ use crate::read::live::Live;
 use crate::sessions::Connected;
 use crate::store::Store;
 use crate::writer::SETTLED_WAIT;
+
+/// The maximum number of persistent consumers that an account may have without the right `consumer`. Without this
+/// limit, any account could take all places of the cluster.
+const OWN_CONSUMERS_MAX: usize = 16;
 
 /// A consumer that is registered on a connection.
 pub struct Consumer {
@@ -35,6 +40,7 @@ impl Access {
     ) -> Result<(Consumer, Vec<Offset>), StoreError> {
         if persistent {
             self.check_consumer(id)?;
+            self.check_share(id)?;
         }
         let Store { sessions, partitions, .. } = &*self.store;
         let registered = async {
@@ -53,6 +59,21 @@ impl Access {
         let connected = persistent.then(|| sessions.connect(id.clone()));
         let positions = timeout(SETTLED_WAIT, registered).await.map_err(|_| late())??;
         Ok((Consumer { access: self.clone(), id, persistent: connected }, positions))
+    }
+
+    fn check_share(&self, id: &str) -> Result<(), StoreError> {
+        let (rights, metadata) = (self.caller.rights()?, self.store.sessions.metadata());
+        match rights.own_consumer_prefix(id) {
+            Some(prefix)
+                if !metadata.knows(id) && metadata.consumers_with(prefix) >= OWN_CONSUMERS_MAX =>
+            {
+                let denial = Denial::Forbidden(format!(
+                    "an account has at most {OWN_CONSUMERS_MAX} persistent consumers of its own: forget one, or ask an administrator for the right 'consumer {prefix}*'"
+                ));
+                Err(self.caller.refuse(&format!("register the consumer {id}"), denial).into())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Waits until a consumer's acknowledgement and all earlier ones are durable. `number` is the serial number of that

@@ -181,12 +181,15 @@ impl Access {
             rights.has(Permission::Admin, &Pattern::all())
                 || matches!(&change, Change::ForgetConsumer(id) if rights.may_consume_as(id))
         };
-        self.caller.check(&change, "admin #", allows)?;
+        let rights = self.caller.check(&change, "admin #", allows)?;
         // An open broker records no change of the cluster, because it does not know who makes it.
         if self.caller.account_name().is_some() {
             self.caller.record(&change.to_string());
         }
-        self.store.events.info("control", format!("{} asks to {change}", self.caller));
+        // Other callers must not be able to push the recent events out of their ring.
+        if rights.has(Permission::Admin, &Pattern::all()) {
+            self.store.events.info("control", format!("{} asks to {change}", self.caller));
+        }
         control::change(&self.store, change).await
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use aklight_auth::{Directory, DirectoryChange, Gate};
 use aklight_common::{BrokerId, Offset};
@@ -181,24 +181,30 @@ struct Metadata {
 /// The metadata that results from the committed commands.
 pub struct MetadataMachine {
     log: Log,
-    gate: Arc<Gate>,
+    /// The gate, once it is told the accounts.
+    gate: OnceLock<Arc<Gate>>,
     state: RwLock<Metadata>,
     changes: watch::Sender<u64>,
 }
 
 impl MetadataMachine {
-    /// Creates the state machine for the metadata's log, with an empty state. The gate is told every change of the
-    /// accounts before the command counts as applied.
+    /// Creates the state machine for the metadata's log, with an empty state.
     #[must_use]
-    pub fn new(log: Log, gate: Arc<Gate>) -> Self {
-        Self { log, gate, state: RwLock::default(), changes: watch::channel(0).0 }
+    pub fn new(log: Log) -> Self {
+        Self { log, gate: OnceLock::new(), state: RwLock::default(), changes: watch::channel(0).0 }
     }
 
-    /// Gives the gate the accounts and sessions as they are now.
-    pub fn tell_gate(&self) {
+    /// Gives a gate the accounts and sessions. From now on, it is told each change before the command counts as applied.
+    pub fn connect(&self, gate: Arc<Gate>) {
+        self.gate.get_or_init(|| gate);
+        self.tell_gate();
+    }
+
+    fn tell_gate(&self) {
+        let Some(gate) = self.gate.get() else { return };
         // The lock is held until the gate has the accounts, so that older ones cannot replace newer ones.
         let state = self.state.read();
-        self.gate.set_directory(Arc::new(state.directory.clone()));
+        gate.set_directory(Arc::new(state.directory.clone()));
     }
 
     /// Whether the accounts and sessions show the effect of a change.
@@ -277,6 +283,16 @@ impl MetadataMachine {
     /// Returns the number of known persistent consumers.
     pub fn consumers(&self) -> usize {
         self.state.read().consumers.len()
+    }
+
+    /// Returns the number of persistent consumers whose id begins with `prefix`.
+    pub fn consumers_with(&self, prefix: &str) -> usize {
+        let state = self.state.read();
+        state
+            .consumers
+            .range(prefix.to_owned()..)
+            .take_while(|(id, _)| id.starts_with(prefix))
+            .count()
     }
 
     /// Returns the size of the metadata's log on disk, in bytes.

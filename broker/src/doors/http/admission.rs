@@ -119,9 +119,11 @@ impl Entrance {
     ) -> Result<Caller, Problem> {
         let (shared, from, action) = (&self.shared, lease.from(), &*self.action);
         if shared.gate.is_open() {
-            return Ok(shared
-                .admit(&Attempt { credential: Credential::None, from, action })
-                .await?);
+            let credential = match Authorization::of(&head.headers) {
+                Ok(Some(Authorization::Bearer(text))) => Credential::of(text),
+                _ => Credential::None,
+            };
+            return Ok(shared.admit(&Attempt { credential, from, action }).await?);
         }
         let refuse = |denial: &Denial| shared.gate.refuse(from, action, denial);
         let session = credential::session(&head.headers, shared.started.get())?;

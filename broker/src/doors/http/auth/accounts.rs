@@ -157,6 +157,9 @@ fn shown(account: &Account) -> Value {
         "limits": account.limits,
         "has_password": account.has_password(),
     });
+    if let Some(creator) = &account.created_by {
+        shown["created_by"] = creator.as_str().into();
+    }
     if account.kind == AccountKind::User {
         shown["username"] = account.name.as_str().into();
     }
