@@ -194,7 +194,7 @@ async fn an_administrator_cannot_gain_rights_through_another_account() {
     let password = AccountEdit { password: Some(PASSWORD.to_owned()), ..AccountEdit::default() };
     assert!(is_forbidden(small.edit(User, "ada", password).await));
     assert!(is_forbidden(small.edit(Key, "reader", edit(&["admin"])).await));
-    assert!(is_forbidden(small.create(Key, "new", edit(&["write shop/#"])).await));
+    assert!(is_forbidden(small.create(Key, "other", edit(&["write shop/#"])).await));
 
     let full = broker.with(&broker.key("full")).expect("admitted");
     assert!(is_forbidden(full.link_for(ROOT, "http://a")));
