@@ -13,9 +13,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Join, ReadBuf, Take};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, ReadBuf, Take,
+};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -34,6 +36,9 @@ const HANDSHAKE_FAILURE: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 /// it has to repeat its greeting.
 const HANDSHAKE_BYTES_MAX: u64 = 8 << 10;
 
+/// The size of the buffer of a connection that carries much data. rustls writes at most this much at once.
+const BUFFER_BYTES: usize = 64 << 10;
+
 /// How long a handshake may take. It needs two round trips, so this allows for several lost packets.
 pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
@@ -45,7 +50,7 @@ type Encrypted = TlsStream<Join<Rationed, OwnedWriteHalf>>;
 
 /// The reading half of a socket, which yields only a few bytes until the handshake is complete.
 pub struct Rationed {
-    socket: Take<OwnedReadHalf>,
+    socket: Take<Box<dyn AsyncRead + Send + Sync + Unpin>>,
     has_paused: bool,
 }
 
@@ -81,6 +86,16 @@ impl Accepted {
     #[must_use]
     pub const fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
+    }
+
+    /// Gives a TLS connection a large buffer for reading. Without it, rustls makes a system call for every 4 KiB.
+    pub(super) fn with_buffer(mut self) -> Self {
+        if let Self::Tls(stream) = &mut self {
+            let socket = stream.get_mut().0.reader_mut().socket.get_mut();
+            let bare = std::mem::replace(socket, Box::new(tokio::io::empty()));
+            *socket = Box::new(BufReader::with_capacity(BUFFER_BYTES, bare));
+        }
+        self
     }
 
     /// Returns a reader and a writer. The writer must be flushed.
@@ -172,6 +187,7 @@ pub(super) async fn handshake(
 ) -> io::Result<Accepted> {
     socket.set_nodelay(true)?;
     let (reading, writing) = socket.into_split();
+    let reading: Box<dyn AsyncRead + Send + Sync + Unpin> = Box::new(reading);
     let reading = Rationed { socket: reading.take(HANDSHAKE_BYTES_MAX), has_paused: false };
     let limited = tokio::io::join(reading, writing);
     let accepting = TlsAcceptor::from(config).accept(limited).into_fallible();
@@ -200,7 +216,7 @@ pub(super) async fn refuse(socket: TcpStream, answer: &[u8]) {
 }
 
 /// Discards a little more input, until the client has closed its side.
-async fn linger(reading: OwnedReadHalf) {
+async fn linger(reading: impl AsyncRead + Unpin) {
     let (mut rest, mut buffer) = (reading.take(HANDSHAKE_BYTES_MAX), [0; 512]);
     let discard = async { while rest.read(&mut buffer).await.is_ok_and(|read| read > 0) {} };
     let _ = timeout(LINGER, discard).await;

@@ -96,7 +96,7 @@ impl PeerTls {
             };
             self.record(from, why);
         });
-        Some(Proven { stream: accepted.ok()?, withdrawn })
+        Some(Proven { stream: accepted.ok()?.with_buffer(), withdrawn })
     }
 
     /// Records a stranger in the audit log.
