@@ -116,6 +116,11 @@ impl Right {
             Err(rule) => Err(format!("{rule}; a final * stands for any ending")),
         };
         match Permission::ALL.into_iter().find(|permission| permission.name() == word) {
+            // In a topic, `*` is an ordinary character. In a right, it is nearly always meant as a wildcard.
+            Some(_) if object.contains('*') => Err(
+                "the wildcards of topics are + for one level and # for all further levels, not *"
+                    .to_owned(),
+            ),
             Some(permission) => {
                 Ok(Self::Topics(permission, Pattern::new(object).map_err(|e| e.to_string())?))
             }
@@ -339,7 +344,9 @@ mod tests {
         for text in ["viewer", "admin", "admin #", "write a/+/c", "producer web-*", "consumer c1"] {
             assert_eq!(grant(text).to_string(), text);
         }
-        for wrong in ["", "reader", "read", "read a#", "deny a", "producer a/b", "consumer #"] {
+        for wrong in
+            ["", "reader", "read", "read a#", "read a/*", "deny a", "producer a/b", "consumer #"]
+        {
             assert!(wrong.parse::<Grant>().is_err(), "{wrong}");
         }
         for (name, texts) in ROLES {

@@ -16,8 +16,8 @@ use tokio::net::lookup_host;
 
 /// What a user can do after a failed login.
 pub const ADVICE: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with \
---ca FILE; or give --cluster-secret-file FILE. On a broker's own machine, a user who may read its data folder needs \
-no flag.";
+--ca FILE; or give --cluster-secret-file FILE. On a broker's own machine, no flag is needed if the secret is in the \
+default data folder and you may read it.";
 
 /// The flags with which a command logs in.
 #[derive(Debug, Clone, Args)]

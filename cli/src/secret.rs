@@ -114,7 +114,11 @@ impl FileArgs {
             return Ok((file.clone(), Secrets::read(file)?.with_context(missing)?));
         }
         match <[_; 1]>::try_from(find_secrets()?) {
-            Ok([found]) => Ok(found),
+            Ok([found]) => {
+                // The file may belong to another cluster than the user has in mind.
+                eprintln!("using the secret in {}", found.0.display());
+                Ok(found)
+            }
             Err(found) => {
                 let files: Vec<_> = found.iter().map(|(file, _)| file.to_string_lossy()).collect();
                 bail!(
