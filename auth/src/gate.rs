@@ -180,7 +180,7 @@ impl Gate {
         })
     }
 
-    /// Like [`Self::admit`], but does not record a refusal. It is for a first try, which is repeated with newer accounts.
+    /// Like [`Self::admit`], but does not record a refusal. It is for a try that may be repeated.
     ///
     /// # Errors
     /// As [`Self::admit`].

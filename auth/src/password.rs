@@ -18,9 +18,9 @@ const COSTS: (u32, u32, u32) = (19_456, 2, 1);
 
 const HASHES_AT_ONCE: usize = 2;
 
-/// The address space that is reserved for a hash, in bytes. glibc returns a block of more than 32 MiB to the system when
-/// it is freed (`M_MMAP_THRESHOLD` in mallopt(3)). It keeps smaller ones: 40 logins made a broker grow to 290 MiB. The
-/// part that a hash does not use takes no memory.
+/// The address space that is reserved for a hash, in bytes. glibc returns a block of more than 32 MiB to the system
+/// when it is freed (`M_MMAP_THRESHOLD` in mallopt(3)). It keeps smaller ones: 40 logins made a broker grow to 290 MiB.
+/// The part that a hash does not use takes no memory.
 const MAPPED_BYTES: usize = 33 << 20;
 
 /// The lengths of a password in characters. NIST SP 800-63B asks for at least 8, and for room for 64.

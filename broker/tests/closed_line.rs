@@ -1,4 +1,4 @@
-//! The line protocol of closed brokers: nobody gets in without a credential, and everybody gets what their rights allow.
+//! The line protocol of closed brokers: nobody gets in without a credential, and rights limit everybody else.
 
 mod support;
 

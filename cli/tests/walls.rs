@@ -318,8 +318,8 @@ fn only_the_gate_of_the_broker_creates_callers() {
     );
 }
 
-/// Everything that concerns records, consumers or accounts must be a method of `Access`, which has a `Caller`. This test
-/// lists the public methods of `Store` itself, so that a new one is a decision.
+/// Everything that concerns records, consumers or accounts must be a method of `Access`, which has a `Caller`. This
+/// test lists the public methods of `Store` itself, so that a new one is a decision.
 #[test]
 fn the_store_does_nothing_for_a_client_without_a_caller() {
     let admitting = "access admit follow_link gate log_in";

@@ -126,11 +126,12 @@ fn one_line(event: &str) -> Cow<'_, str> {
 
 /// Converts the log level setting into `tracing` filter directives. A single level such as `debug` applies only to
 /// AKLight's own modules. openraft is limited to errors, because it logs a warning for every failed heartbeat, ten
-/// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once.
+/// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once. rustls is
+/// limited too, because a stranger could fill the log with its warnings about malformed handshakes.
 fn directives(wanted: &str) -> String {
     match wanted.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {
-            format!("warn,openraft=error,aklight={level}")
+            format!("warn,openraft=error,rustls=error,aklight={level}")
         }
         _ => wanted.to_owned(),
     }
@@ -169,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_plain_level_concerns_our_own_modules() {
-        assert_eq!(directives("debug"), "warn,openraft=error,aklight=debug");
+        assert_eq!(directives("debug"), "warn,openraft=error,rustls=error,aklight=debug");
         assert_eq!(directives("error"), "error");
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
     }

@@ -124,8 +124,8 @@ impl Writer {
     /// Adds a record. Returns the partition that its key selects.
     ///
     /// # Errors
-    /// When the caller may not use the topic or the producer's id, or one of them is too long. When the record has a new
-    /// topic, and the partition has reached its limit of topics. When the record has headers, and
+    /// When the caller may not use the topic or the producer's id, or one of them is too long. When the record has a
+    /// new topic, and the partition has reached its limit of topics. When the record has headers, and
     /// [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {

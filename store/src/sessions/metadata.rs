@@ -194,7 +194,8 @@ impl MetadataMachine {
         Self { log, gate: OnceLock::new(), state: RwLock::default(), changes: watch::channel(0).0 }
     }
 
-    /// Gives a gate the accounts and sessions. From now on, it is told each change before the command counts as applied.
+    /// Gives a gate the accounts and sessions. From now on, it is told each change before the command counts as
+    /// applied.
     pub fn connect(&self, gate: Arc<Gate>) {
         self.gate.get_or_init(|| gate);
         self.tell_gate();

@@ -17,7 +17,7 @@ use super::intake::Reading;
 use super::outbox::Writing;
 use super::refusal;
 
-/// The maximum number of bytes that a client may send before it is known. An `AUTH` line has less than a quarter of this.
+/// The maximum number of bytes that a client may send before it is known. An `AUTH` line has less than 1 KiB.
 const BYTES_MAX: usize = 4096;
 
 /// The maximum number of other lines before `AUTH`. A program that sends no `AUTH` is then disconnected.

@@ -13,8 +13,8 @@
 //! records that are being stored share the budget of the store. The outbox limits the output. If a client stops
 //! reading, the broker stops reading from it.
 //!
-//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `shared` turns records into lines once for all subscribers, and `due`
-//! selects those that one connection gets.
+//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `shared` turns
+//! records into lines once for all subscribers, and `due` selects those that one connection gets.
 
 mod answers;
 mod due;
