@@ -51,7 +51,7 @@ RUN for crate in common auth log store broker producer consumer stress cli oracl
 COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
 # than the build of the empty crates, so the files are touched.
-RUN find common log store broker producer consumer stress oracle cli -name '*.rs' -exec touch {} + \
+RUN find ./*/src -name '*.rs' -exec touch {} + \
  && cargo build --profile dist --locked \
       -p aklight -p aklight-stress
 
