@@ -175,6 +175,7 @@ impl Writer {
         Ok(())
     }
 
+    #[inline(never)]
     fn check_rights(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
         let Some(caller) = &self.caller else { return Ok(()) };
         if self.last_us.is_none() {

@@ -52,7 +52,13 @@ impl TopicFilter {
     #[inline]
     #[must_use]
     pub fn has(&self, topic: &[u8]) -> bool {
-        self.matcher.matches(topic) && self.rights.may_read(topic)
+        self.matcher.matches(topic) && (self.rights.is_unlimited() || self.may_read(topic))
+    }
+
+    /// This check is not inlined, because it would slow the loop over the records for all readers.
+    #[cold]
+    fn may_read(&self, topic: &[u8]) -> bool {
+        self.rights.may_read(topic)
     }
 
     fn only(&self) -> Option<&str> {
