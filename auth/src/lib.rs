@@ -40,5 +40,5 @@ pub use manage::{AccountEdit, NewSession};
 pub use rights::{Grant, Permission, Rights};
 pub use secret::{SECRET_FILE, SecretError, Secrets};
 pub use sigv4::{SIGV4_SCHEME, Signature, SignedRequest};
-pub use throttle::CountedConnection;
+pub use throttle::{CountedConnection, network};
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

@@ -81,7 +81,8 @@ impl<K: Hash + Eq + Clone> Rates<K> {
 }
 
 /// Returns the address under which a client is counted. One machine usually owns a whole IPv6 network of 64 bits.
-pub(crate) fn network(address: IpAddr) -> IpAddr {
+#[must_use]
+pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address @ IpAddr::V4(_) => address,

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use aklight_auth::network;
 use aklight_common::clock::SharedClock;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -168,15 +169,6 @@ fn of_the_largest(seats: &HashMap<u64, Arc<Seat>>, from: IpAddr) -> Option<u64> 
     // connections.
     let of_it = seats.iter().filter(|(_, seat)| seat.from == largest && most > own + 1);
     of_it.min_by_key(|(_, seat)| seat.rank()).map(|(number, _)| *number)
-}
-
-/// Returns the /64 network of an IPv6 address, because one client can have many addresses in it. Returns an IPv4
-/// address unchanged.
-fn network(from: IpAddr) -> IpAddr {
-    match from.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
 }
 
 impl Seat {
