@@ -4,9 +4,9 @@
 //! brokers have the same authority without ever exchanging it. Two copies of its certificate differ only in their
 //! signatures, which are random. The curve is P-256, because browsers do not accept Ed25519.
 //!
-//! A broker's certificate has a new key, which exists only in the broker's memory. A short validity would protect
-//! nothing, because whoever can read that memory can also read the secret. So the validity is long, and a wrong clock
-//! does no harm. A certificate is withdrawn by removing the secret of its authority.
+//! A broker's certificate has a new key, which exists only in the broker's memory. An attacker who can read that
+//! memory also gets the secret, so a short validity would add no protection. The validity is therefore long, which
+//! makes a wrong clock harmless. To withdraw a certificate, remove the secret of its authority.
 
 use std::time::Duration;
 

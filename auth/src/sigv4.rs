@@ -3,8 +3,10 @@
 //! The client signs a canonical form of its request, and does not send the secret. The steps are those of "Create a
 //! signed AWS API request" in the IAM User Guide. Every region and service is accepted.
 //!
-//! A signature does not prevent a replay: whoever reads a request can send it again within [`TOLERANCE_SECONDS`]. Only
-//! TLS prevents that. Not supported: signatures in the query (presigned URLs), and bodies that are signed in chunks.
+//! A signature does not prevent a replay. An attacker who captures a request can send it again within
+//! [`TOLERANCE_SECONDS`]. Only TLS prevents that.
+//!
+//! Not supported: signatures in the query (presigned URLs), and bodies that are signed in chunks.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::{digest, hmac};

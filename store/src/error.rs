@@ -25,7 +25,7 @@ pub enum StoreError {
     /// The caller is not known or lacks a right, or a request about accounts was refused.
     #[error(transparent)]
     Denied(#[from] Denial),
-    /// This broker does not allow the request, whoever makes it.
+    /// This broker refuses the request for every caller.
     #[error("{0}")]
     Forbidden(String),
     /// The request is not allowed in the present state of the cluster.

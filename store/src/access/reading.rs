@@ -238,8 +238,8 @@ impl Access {
         Ok(history::grid(&self.store, &self.readable(patterns)?, span, points))
     }
 
-    /// Returns the values of the requested topics in a period. Whoever may read a topic also gets the values of its
-    /// rollups here.
+    /// Returns the values of the requested topics in a period. A caller that may read a topic also gets the values of
+    /// its rollups here.
     ///
     /// # Errors
     /// When the caller may read none of these topics, or the disk does not answer.
