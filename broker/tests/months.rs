@@ -54,6 +54,9 @@ fn hours_are_kept_when_their_samples_are_deleted() {
         topics.contains("\"records\":[]")
     };
     wait_for("the samples are deleted", is_deleted);
+    // Retention subtracts the records from the topics first, and moves the start of the log a moment later.
+    let past = format!("/api/history?match=metrics/%23&from={}&to={}", hour(3), hour(1));
+    wait_for("the log starts later", || json(broker.http, &past)["step"] == HOUR_MS);
     produce(&mut nc, "metrics/shop/orders", &json!({"ts": now, "value": 30}));
 
     let month = 30 * 24 * HOUR_MS;
