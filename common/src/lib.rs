@@ -19,6 +19,7 @@ pub mod partitioner;
 pub mod pattern;
 pub mod ports;
 pub mod private;
+pub mod queue;
 pub mod record;
 pub mod settings;
 pub mod text;

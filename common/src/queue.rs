@@ -1,0 +1,373 @@
+//! The vocabulary of work queues: names, receipts, headers, settings and counts.
+//!
+//! The queue `jobs` is the topic `$queue/jobs`. A message is a record of that topic. Its id is the record's offset, and
+//! its group is the record's key. What happens to the messages is written to `$queue/jobs/state`. All topics of a queue
+//! are in one partition, which the name determines.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::PartitionId;
+use crate::partitioner::djb2;
+
+/// The beginning of all topics of queues.
+pub const TOPIC_PREFIX: &str = "$queue/";
+
+/// The beginning of the topics on which workers report their state: `workers/QUEUE/WORKER`.
+pub const WORKERS_PREFIX: &str = "workers/";
+
+/// The maximum length of a queue's name, without a final `.dead`. Amazon SQS has the same limit.
+pub const NAME_BYTES_MAX: usize = 80;
+
+/// The maximum number of messages that one request receives.
+pub const RECEIVE_MAX: u32 = 10_000;
+
+/// The longest time that a request waits for a message. FETCH has the same limit.
+pub const WAIT_MS_MAX: u32 = 300_000;
+
+/// The longest visibility timeout: twelve hours, as in Amazon SQS. A worker that needs longer extends it.
+pub const HOLD_MS_MAX: u32 = 12 * 3_600_000;
+
+/// The longest delay of a message: 30 days.
+pub const DELAY_MS_MAX: u32 = 30 * 24 * 3_600_000;
+
+/// The maximum number of messages of one queue that workers hold at a time.
+pub const IN_HAND_MAX: u64 = 100_000;
+
+/// How long a deduplication id is remembered: five minutes, as in Amazon SQS.
+pub const DEDUP_MS: u64 = 300_000;
+
+/// The maximum length of a deduplication id.
+pub const DEDUP_BYTES_MAX: usize = 512;
+
+/// The reason for returning a message is cut to this length.
+pub const REASON_BYTES_MAX: usize = 256;
+
+/// The maximum size of the names and values of a queue's labels. It is enough for the 50 tags of Amazon SQS.
+pub const LABELS_BYTES_MAX: usize = 32 << 10;
+
+const DEAD: &str = ".dead";
+
+/// The headers that have a meaning for a queue. All other headers are the message's attributes, and their names must
+/// not begin with `$`.
+pub mod header {
+    /// Set by the sender: the milliseconds before the message is handed out. It replaces the queue's delay.
+    pub const DELAY: &str = "$delay";
+    /// Set by the sender: the milliseconds after which the message is deleted, unless a worker holds it.
+    pub const TTL: &str = "$ttl";
+    /// Set by the sender: a later message with the same value is dropped for [`DEDUP_MS`](super::DEDUP_MS).
+    pub const DEDUP: &str = "$dedup";
+    /// Set on a dead letter: the queue that it comes from.
+    pub const FROM: &str = "$from";
+    /// Set on a dead letter: why its last attempt failed.
+    pub const REASON: &str = "$reason";
+    /// Set on a dead letter: how often it was handed out.
+    pub const ATTEMPTS: &str = "$attempts";
+    /// Set on a dead letter: the last failed attempts, a line each: number, Unix milliseconds and reason.
+    pub const HISTORY: &str = "$history";
+}
+
+/// The error for a name, a receipt or a setting that is not valid. The text says what is allowed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct QueueError(pub String);
+
+/// The name of a queue. Cloning is cheap.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct QueueName(Arc<str>);
+
+impl QueueName {
+    /// Checks a name without copying it.
+    ///
+    /// # Errors
+    /// When it is not a name.
+    pub fn check(name: &[u8]) -> Result<&str, QueueError> {
+        let stem = name.strip_suffix(DEAD.as_bytes()).unwrap_or(name);
+        let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-.".contains(byte);
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&stem.len())
+            && stem[0] != b'.'
+            && stem.iter().all(is_allowed);
+        std::str::from_utf8(name).ok().filter(|_| is_valid).ok_or_else(|| {
+            QueueError(format!(
+                "the name of a queue has 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and does not begin with '.'"
+            ))
+        })
+    }
+
+    /// Returns the name as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the topic to which the queue's messages are sent.
+    #[must_use]
+    pub fn topic(&self) -> String {
+        format!("{TOPIC_PREFIX}{self}")
+    }
+
+    /// Returns the partition of the queue with this name, in a cluster with this many partitions.
+    #[must_use]
+    pub fn partition_of(name: &str, partitions: u32) -> PartitionId {
+        PartitionId(djb2(name.as_bytes()) % partitions)
+    }
+
+    /// Returns the name with `.dead` at its end, or `None` if it ends so already.
+    #[must_use]
+    pub fn dead(&self) -> Option<Self> {
+        (!self.0.ends_with(DEAD)).then(|| Self(format!("{self}{DEAD}").into()))
+    }
+
+    /// Returns the name without the `.dead` at its end, or `None` if it does not end so.
+    #[must_use]
+    pub fn without_dead(&self) -> Option<Self> {
+        self.0.strip_suffix(DEAD)?.parse().ok()
+    }
+}
+
+impl FromStr for QueueName {
+    type Err = QueueError;
+
+    fn from_str(name: &str) -> Result<Self, QueueError> {
+        Ok(Self(Self::check(name.as_bytes())?.into()))
+    }
+}
+
+impl fmt::Display for QueueName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::borrow::Borrow<str> for QueueName {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The proof that a worker was handed a message, or several messages with consecutive ids.
+///
+/// As text it is `17.1`: message 17, first attempt. `17-26.1` stands for ten messages. A receipt is not a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Receipt {
+    /// The id of the first message.
+    pub id: u64,
+    /// The number of messages, at least one.
+    pub count: u32,
+    /// How often the messages have been handed out, this time included.
+    pub attempt: u32,
+}
+
+impl Receipt {
+    /// Returns the receipt for one message.
+    #[must_use]
+    pub const fn new(id: u64, attempt: u32) -> Self {
+        Self { id, count: 1, attempt }
+    }
+
+    /// Returns the ids of the messages.
+    #[must_use]
+    pub fn ids(self) -> Range<u64> {
+        self.id..self.id.saturating_add(self.count.into())
+    }
+
+    /// Adds this receipt to a list. It is joined with the last receipt of the list if it continues that one.
+    pub fn add_to(self, list: &mut Vec<Self>) {
+        if let Some(last) = list.last_mut()
+            && (last.ids().end, last.attempt) == (self.id, self.attempt)
+            && let Some(count) = last.count.checked_add(self.count)
+        {
+            last.count = count;
+        } else {
+            list.push(self);
+        }
+    }
+}
+
+impl FromStr for Receipt {
+    type Err = QueueError;
+
+    fn from_str(text: &str) -> Result<Self, QueueError> {
+        let read = || {
+            let (ids, attempt) = text.split_once('.').filter(|_| !text.contains('+'))?;
+            let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
+            let (id, last) = (id.parse::<u64>().ok()?, last.parse::<u64>().ok()?);
+            let count = last.checked_add(1)?.checked_sub(id)?.try_into().ok()?;
+            let attempt = attempt.parse().ok()?;
+            (count > 0 && attempt > 0).then_some(Self { id, count, attempt })
+        };
+        read().ok_or_else(|| {
+            QueueError("a receipt looks like 17.1: use the one that came with the message".into())
+        })
+    }
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            1 => write!(f, "{}.{}", self.id, self.attempt),
+            _ => write!(f, "{}-{}.{}", self.id, self.ids().end.saturating_sub(1), self.attempt),
+        }
+    }
+}
+
+macro_rules! as_text {
+    ($($name:ty),*) => {$(
+        impl TryFrom<String> for $name {
+            type Error = QueueError;
+
+            fn try_from(text: String) -> Result<Self, QueueError> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(value: $name) -> Self {
+                value.to_string()
+            }
+        }
+    )*};
+}
+
+as_text!(QueueName, Receipt);
+
+/// The settings of a queue. A queue that is created by its first message has the default settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// The visibility timeout for workers that name none, in milliseconds. The default is 30 s.
+    pub hold_ms: u32,
+    /// The delay of messages that name none, in milliseconds.
+    pub delay_ms: u32,
+    /// The milliseconds after which a message is deleted, unless a worker holds it. By default it is kept for ever.
+    pub ttl_ms: Option<u64>,
+    /// The number of attempts after which a message becomes a dead letter, or `None` for no limit. The default is 5.
+    pub attempts: Option<u32>,
+    /// The queue for dead letters. By default it is the queue's name with `.dead`. A queue whose name ends so has no
+    /// such default, and its attempts are then not limited.
+    pub dead: Option<QueueName>,
+    /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let labels = BTreeMap::new();
+        Self { hold_ms: 30_000, delay_ms: 0, ttl_ms: None, attempts: Some(5), dead: None, labels }
+    }
+}
+
+impl Settings {
+    /// Checks the settings for the queue `name`.
+    ///
+    /// # Errors
+    /// When a value is out of its range.
+    pub fn check(&self, name: &QueueName) -> Result<(), QueueError> {
+        let text = if self.hold_ms > HOLD_MS_MAX {
+            format!("a visibility timeout is at most {HOLD_MS_MAX} ms")
+        } else if self.delay_ms > DELAY_MS_MAX {
+            format!("a delay is at most {DELAY_MS_MAX} ms")
+        } else if self.ttl_ms == Some(0) {
+            "a time to live is at least 1 ms".to_owned()
+        } else if self.attempts == Some(0) {
+            "a message needs at least one attempt".to_owned()
+        } else if self.dead.as_ref() == Some(name) {
+            "a queue cannot hold its own dead letters: name another queue".to_owned()
+        } else if self.labels_bytes() > LABELS_BYTES_MAX {
+            format!("the labels of a queue have at most {LABELS_BYTES_MAX} bytes together")
+        } else {
+            return Ok(());
+        };
+        Err(QueueError(text))
+    }
+
+    /// Returns the size of the labels. Each label counts eight bytes besides its name and value.
+    #[must_use]
+    pub fn labels_bytes(&self) -> usize {
+        self.labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
+    }
+
+    /// Returns the queue that gets the dead letters of the queue `name`, if there is one.
+    #[must_use]
+    pub fn dead_of(&self, name: &QueueName) -> Option<QueueName> {
+        self.attempts.and_then(|_| self.dead.clone().or_else(|| name.dead()))
+    }
+}
+
+/// The numbers of a queue's messages. `sent = waiting + delayed + in_hand + moving + done` always holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Counts {
+    /// Messages that the queue has accepted since it was created. Duplicates are not counted.
+    pub sent: u64,
+    /// Messages that wait for a worker, or for an earlier message of their group.
+    pub waiting: u64,
+    /// Messages whose delay has not passed.
+    pub delayed: u64,
+    /// Messages that a worker holds.
+    pub in_hand: u64,
+    /// Messages on their way to another queue.
+    pub moving: u64,
+    /// Messages that have left the queue: finished, moved, expired or purged.
+    pub done: u64,
+}
+
+/// A queue, as people and programs see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueView {
+    /// The name.
+    pub name: QueueName,
+    /// The partition that holds the queue.
+    pub partition: u32,
+    /// The settings.
+    pub settings: Settings,
+    /// When the queue was created, in Unix milliseconds.
+    pub created_ms: u64,
+    /// When the settings were last changed, in Unix milliseconds.
+    pub changed_ms: u64,
+    /// The numbers of messages.
+    pub counts: Counts,
+    /// The space that the unfinished messages count for, in bytes.
+    pub bytes: u64,
+    /// When the oldest unfinished message was sent, in Unix milliseconds, to within a second.
+    pub oldest_ms: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_longest_name_has_a_name_for_its_dead_letters() {
+        let longest: QueueName = "x".repeat(80).parse().expect("a name");
+        let dead: QueueName = longest.dead().expect("a name").as_str().parse().expect("a name");
+        assert_eq!((dead.dead(), dead.without_dead()), (None, Some(longest)));
+        for wrong in ["", ".", "..", ".dead", "a/b", "a b", "ä", "#", &"x".repeat(81)] {
+            assert!(wrong.parse::<QueueName>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_receipt_needs_messages_and_an_attempt() {
+        let too_high = "18446744073709551615.1";
+        for wrong in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
+            assert!(wrong.parse::<Receipt>().is_err(), "{wrong}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_receipt_is_read_as_it_was_written(id in 0..1_u64 << 63, count in 1_u32.., attempt in 1_u32..) {
+            let receipt = Receipt { id, count, attempt };
+            prop_assert_eq!(receipt.to_string().parse(), Ok(receipt));
+        }
+    }
+}
