@@ -28,6 +28,7 @@ mod together;
 pub mod topic;
 pub mod tree;
 pub mod wire;
+pub mod worker;
 
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 pub use pattern::{Pattern, PatternError};
