@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `read PATTERN` | to read the records of the matching topics |
 //! | `write PATTERN` | to store records there |
-//! | `work PATTERN` | to take work from the matching queues |
+//! | `work PATTERN` | to take work from the queues whose names match |
 //! | `admin PATTERN` | to manage accounts whose topics lie within the pattern; `admin #` also to change the cluster |
 //! | `producer ID`, `consumer ID` | to use an id that has sequences or positions; a final `*` stands for any ending |
 //! | `admin`, `viewer`, `producer`, `consumer` | a role: the rights in [`ROLES`] |
@@ -26,7 +26,17 @@ use crate::denial::Denial;
 const ROLES: [(&str, &[&str]); 4] = [
     (
         "admin",
-        &["read #", "read $SYS/#", "write #", "work #", "admin #", "producer *", "consumer *"],
+        &[
+            "read #",
+            "read $SYS/#",
+            "read $queue/#",
+            "write #",
+            "write $queue/#",
+            "work #",
+            "admin #",
+            "producer *",
+            "consumer *",
+        ],
     ),
     ("viewer", &["read #"]),
     (
@@ -244,6 +254,13 @@ impl Rights {
     #[must_use]
     pub fn may_write(&self, topic: &[u8]) -> bool {
         self.0.as_ref().is_none_or(|held| held.writes.iter().any(|write| write.matches(topic)))
+    }
+
+    /// Whether work may be taken from the queue with this name.
+    #[must_use]
+    pub fn may_work(&self, queue: &str) -> bool {
+        let Some(held) = &self.0 else { return true };
+        patterns(&held.rights, Permission::Work).any(|pattern| pattern.matches(queue))
     }
 
     /// Whether the sequences of a producer id may be used.

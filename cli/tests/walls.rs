@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 use source::Source;
 
 /// The crates that are checked.
-const CRATES: [&str; 12] = [
-    "common", "auth", "log", "store", "broker", "oracle", "producer", "consumer", "stress", "sim",
-    "bench", "cli",
+const CRATES: [&str; 13] = [
+    "common", "auth", "log", "queue", "store", "broker", "oracle", "producer", "consumer",
+    "stress", "sim", "bench", "cli",
 ];
 
 /// The maximum number of lines of a file, not counting its tests. A longer file usually has two
@@ -144,6 +144,7 @@ fn time_is_passed_in() {
             door("common/src/clock.rs", "the clock that is passed to all other code"),
             // The files below may read the time directly, because they use tokio's clock, which simulations control.
             door("store/src/partition/", "how long records may wait"),
+            door("store/src/queues/", "how long workers wait for messages"),
             door("store/src/writer.rs", "the time by which a caller gets an answer"),
             door("store/src/replication/asking.rs", "the time limit for asking a leader"),
             door("store/src/cluster/", "how long brokers have been silent or back"),
@@ -205,7 +206,7 @@ fn the_environment_is_read_in_mains_and_settings() {
     );
 }
 
-/// Crates may depend on each other in one direction only: `common ← {auth, log} ← store ← broker`. Clients
+/// Crates may depend on each other in one direction only: `common ← {auth, log, queue} ← store ← broker`. Clients
 /// depend on `common` only. `[dev-dependencies]` are not checked, because a test may start
 /// anything.
 #[test]
@@ -214,7 +215,8 @@ fn crates_import_one_way() {
         ("common", vec![]),
         ("auth", vec!["common"]),
         ("log", vec!["common"]),
-        ("store", vec!["auth", "common", "log"]),
+        ("queue", vec!["common"]),
+        ("store", vec!["auth", "common", "log", "queue"]),
         ("broker", vec!["auth", "common", "log", "store"]),
         ("oracle", vec!["common"]),
         ("producer", vec!["common"]),
@@ -256,12 +258,13 @@ fn rooms_import_one_way() {
         "replication" => Some(0),
         "partition" => Some(1),
         "read" | "sessions" => Some(2),
-        "cluster" => Some(3),
-        "store" => Some(4),
-        "writer" => Some(5),
-        "control" | "history" => Some(6),
+        "queues" => Some(3),
+        "cluster" | "retention" => Some(4),
+        "store" => Some(5),
+        "writer" => Some(6),
+        "control" | "history" => Some(7),
         // These modules form the top layer. The crate `broker` uses them, and the rest of the store does not.
-        "access" | "node" => Some(7),
+        "access" | "node" => Some(8),
         _ => None,
     };
     let of_doors = |room: &str| matches!(room, "http" | "line" | "peer").then_some(0);

@@ -19,6 +19,9 @@ pub enum StoreError {
     /// The cluster knows no such consumer.
     #[error("{0}")]
     NoConsumer(String),
+    /// The cluster has no such queue.
+    #[error("{0}")]
+    NoQueue(String),
     /// The request is invalid, regardless of the state of the cluster.
     #[error("{0}")]
     Invalid(String),

@@ -4,6 +4,7 @@
 //! ```text
 //! new records  access ─▶ writer ─▶ partition (order, high watermark) ─▶ replication (Raft, the log)
 //! reading      access ─▶ read (records of the log, live or past), history (values over time, for charts)
+//! queues       access ─▶ queues (the leader hands out messages, and writes what happens to them)
 //! the cluster  sessions (the metadata: consumers, offsets, brokers), cluster (brokers find and repair each other),
 //!              control (who belongs to the cluster, who leads)
 //! ```
@@ -12,7 +13,8 @@
 //! a store, on the disk, clock and network that it is given.
 //!
 //! Modules import each other in one direction only. In this list, a module may import those to its left: `replication →
-//! partition → {read, sessions} → cluster → store → writer → {control, history} → {access, node}`.
+//! partition → {read, sessions} → queues → {cluster, retention} → store → writer → {control, history} → {access,
+//! node}`.
 
 mod access;
 mod cluster;
@@ -26,8 +28,10 @@ pub mod history;
 mod message;
 mod node;
 mod partition;
+mod queues;
 mod read;
 mod replication;
+mod retention;
 mod sessions;
 mod stamp;
 pub mod stats;
@@ -35,7 +39,7 @@ mod store;
 mod telemetry;
 mod writer;
 
-pub use access::{Access, Consumer, Spans};
+pub use access::{Access, Consumer, Message, Queue, Spans};
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{
@@ -44,7 +48,9 @@ pub use control::{
 pub use costly::Costly;
 pub use error::{Gap, StoreError};
 pub use node::{Addresses, Environment, Node, NodeError, OpenLog};
+pub use partition::desk::Wanted;
 pub use partition::{Outcome, Placed};
+pub use queues::{Task, Tasks};
 pub use store::{Ending, PERMIT_BYTES, Store, permits};
 pub use telemetry::Telemetry;
 pub use writer::{Ticket, Writer};

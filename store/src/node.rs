@@ -169,6 +169,7 @@ impl Node {
         tokio::spawn(control::keep(store.clone(), data_dir.clone(), own));
         tokio::spawn(control::expire_consumers(store.clone()));
         tokio::spawn(control::keep_audit(store.clone()));
+        control::keep_queues(&store);
         let compressing = foundation.look_after_logs(&store, stats);
         store.connect_gate().await;
         let stop_committing = CancellationToken::new();

@@ -96,6 +96,11 @@ impl Stamp {
         moment.0.max(moment.1.saturating_add(1))
     }
 
+    /// Returns the monotonic time in milliseconds.
+    pub fn steady_ms(&self) -> u64 {
+        self.clock.monotonic_ms()
+    }
+
     /// Returns the time of this machine's clock and its monotonic time, for [`Self::compare`].
     pub fn own_us(&self) -> (u64, u64) {
         (self.clock.wall_us(), self.clock.monotonic_us())

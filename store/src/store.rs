@@ -31,6 +31,8 @@ pub struct Store {
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
+    /// The places for workers that wait for messages at another broker.
+    pub(crate) far_waits: Semaphore,
     pub(crate) costly: Costly,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.

@@ -6,21 +6,26 @@ use std::time::Duration;
 
 use aklight_auth::{AUDIT_TOPIC, Caller, Denial, Rights};
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
+use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
 use aklight_common::record::{BodyBuilder, Record};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId};
+use aklight_queue::{Options, size};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::StoreError;
 use crate::partition::topics::Topics;
 use crate::partition::{Outcome, PRODUCE_WAIT, Parcel, Placed, ProduceError};
-use crate::sessions::LEVEL_HEADERS;
+use crate::sessions::{LEVEL_HEADERS, LEVEL_QUEUES};
 use crate::store::{Store, permits};
 
 /// How long a caller waits for a record or an acknowledgement to become durable. This is a little longer than
 /// the partitions' own timeout, so that the caller gets the partition's more precise error message.
 pub const SETTLED_WAIT: Duration = PRODUCE_WAIT.saturating_add(Duration::from_secs(1));
+
+/// The beginning of the producer ids with which brokers move messages between queues.
+pub const MOVER_PREFIX: &str = "$queue.";
 
 /// A batch that was passed to a partition and may not be stored yet.
 pub struct Ticket {
@@ -70,6 +75,15 @@ pub struct Writer {
     expected_bytes: usize,
     // The timestamp of the last record. Records that arrived together get consecutive timestamps.
     last_us: Option<u64>,
+    // The queue of the last message among the records that arrived together.
+    queue: Option<Destination>,
+}
+
+/// A queue to which messages are sent.
+struct Destination {
+    topic: String,
+    partition: PartitionId,
+    bytes_left: u64,
 }
 
 /// The records that were gathered for one partition.
@@ -77,6 +91,7 @@ pub struct Writer {
 struct Gathered {
     body: BodyBuilder,
     once: u32,
+    has_messages: bool,
     // Whether the partition has as many topics as it may have. This is checked once for each batch.
     topics_are_full: bool,
 }
@@ -92,6 +107,7 @@ impl Writer {
             rooms: vec![0; partitions],
             expected_bytes: 0,
             last_us: None,
+            queue: None,
         }
     }
 
@@ -104,7 +120,7 @@ impl Writer {
     ) -> Result<Offset, StoreError> {
         check_topic(record.topic.as_bytes())
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
-        match partition {
+        match partition.filter(|_| !record.topic.starts_with(TOPIC_PREFIX)) {
             Some(partition) => self.add_to(partition, &record)?,
             None => drop(self.add(&record)?),
         }
@@ -126,9 +142,13 @@ impl Writer {
     /// # Errors
     /// When the caller may not use the topic or the producer's id, or one of them is too long. When the record has a
     /// new topic, and the partition has reached its limit of topics. When the record has headers, and
-    /// [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded.
+    /// [`Access::allow_headers`](crate::Access::allow_headers) has not succeeded. When the record is a message for a
+    /// queue that is full, or has a header that queues do not allow.
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        if record.topic.starts_with('$') && record.topic.starts_with(TOPIC_PREFIX) {
+            return self.add_message(record);
+        }
         let partitioner = &self.store.partitions.partitioner;
         let partition = match record.once {
             Some(once) => partitioner.route_once(once.sequence, record.key),
@@ -138,7 +158,46 @@ impl Writer {
         Ok(partition)
     }
 
-    #[inline]
+    /// Adds a message for a queue. This broker's copy decides whether the queue is full, so a queue can exceed its limit
+    /// by the records that are on their way.
+    #[inline(never)]
+    fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        let mut queue = match self.queue.take() {
+            Some(queue) if queue.topic == record.topic => queue,
+            _ => self.check_rights(record).and_then(|()| self.destination(record.topic))?,
+        };
+        let added = if queue.bytes_left == 0 {
+            let name = &record.topic[TOPIC_PREFIX.len()..];
+            Err(StoreError::Busy(format!("queue {name} is full: let workers finish messages")))
+        } else if self.caller.is_some()
+            && let Err(error) = Options::check(record.extras)
+        {
+            Err(StoreError::Invalid(error.0))
+        } else {
+            self.add_to(queue.partition, record).map(|()| queue.partition)
+        };
+        if let Ok(partition) = added {
+            queue.bytes_left = queue.bytes_left.saturating_sub(size(record).into());
+            self.batches[partition.0 as usize].has_messages = true;
+        }
+        self.queue = Some(queue);
+        added
+    }
+
+    fn destination(&self, topic: &str) -> Result<Destination, StoreError> {
+        let name = QueueName::check(&topic.as_bytes()[TOPIC_PREFIX.len()..]).map_err(|error| {
+            StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
+        })?;
+        if self.store.sessions.metadata().level() < LEVEL_QUEUES {
+            let text = "the cluster does not allow queues yet: try again";
+            return Err(StoreError::Unavailable(text.to_owned()));
+        }
+        let partition = self.store.partitions.of_queue(name)?;
+        let bytes_left = partition.desk.room(name)?;
+        Ok(Destination { topic: topic.to_owned(), partition: partition.id, bytes_left })
+    }
+
+    #[inline(always)]
     fn add_to(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         check_names(record)?;
         if self.last_us.is_none() || !self.rights.is_unlimited() || record.topic.starts_with('$') {
@@ -201,13 +260,14 @@ impl Writer {
         if let Some(last_us) = self.last_us.take() {
             store.stamp.see(last_us);
         }
+        self.queue = None;
         let until = Instant::now() + PRODUCE_WAIT;
         let mut tickets = Vec::new();
         for (batch, partition) in self.batches.iter_mut().zip(store.partitions.iter()) {
             if batch.body.is_empty() {
                 continue;
             }
-            let Gathered { body, once, .. } = std::mem::take(batch);
+            let Gathered { body, once, has_messages, .. } = std::mem::take(batch);
             self.rooms[partition.id.0 as usize] = body.len();
             let body = body.finish();
             let Ok(permit) = timeout_at(until, acquire(store, body.bytes.len())).await else {
@@ -220,7 +280,7 @@ impl Writer {
             let (parcel, told) = Parcel::new(body, once, permit);
             // `take` fails only at shutdown, when the partition's queue is closed. The `Ticket` on which the caller
             // waits then gets no answer, so it reports that the records may or may not be stored.
-            let _ = partition.take(parcel).await;
+            let _ = partition.take(parcel.with_messages(has_messages)).await;
             tickets.push(Ticket::new(partition.id, told));
         }
         tickets
@@ -235,13 +295,21 @@ pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
         let denial = Denial::Forbidden(format!("only brokers write to {AUDIT_TOPIC}"));
         return Err(caller.refuse(&action, denial).into());
     }
-    caller.check(&action, &action, |rights| rights.may_write(topic.as_bytes()))?;
+    // A worker reports its state below the name of its queue.
+    let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
+    caller.check(&action, &action, |rights| {
+        rights.may_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| rights.may_work(queue))
+    })?;
     Ok(())
 }
 
 /// Checks that a caller may use the sequences of a producer id.
 #[cold]
 pub fn check_producer(caller: &Caller, id: &str) -> Result<(), StoreError> {
+    if id.starts_with(MOVER_PREFIX) {
+        let text = format!("ids that begin with {MOVER_PREFIX} are reserved for brokers");
+        return Err(StoreError::Forbidden(text));
+    }
     let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
     caller.check(action, needs, |rights| rights.may_produce_as(id))?;
     Ok(())

@@ -4,6 +4,7 @@
 //! door ─▶ store.access(caller) ─┬─ writer, write      records in
 //!                               ├─ reading            records out: live, newest, scans, by time
 //!                               ├─ consumers          registered consumers, and their positions
+//!                               ├─ queue, queues      work queues
 //!                               ├─ accounts           users, keys and sessions
 //!                               └─ cluster, change    the brokers
 //! ```
@@ -14,6 +15,7 @@
 
 mod accounts;
 mod consumers;
+mod queues;
 mod reading;
 
 use std::sync::Arc;
@@ -30,6 +32,7 @@ use crate::store::Store;
 use crate::writer::{self, Writer};
 
 pub use consumers::Consumer;
+pub use queues::{Message, Queue};
 pub use reading::Spans;
 
 /// The handle through which one client's requests reach a store.

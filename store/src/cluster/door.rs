@@ -25,7 +25,8 @@ use super::faults::{Fault, Faults};
 use super::hello::{Joining, Known};
 use super::messages::{EntriesWanted, MoveLeader, from_json, to_json};
 use super::pulse::{BrokerStatus, Pulse};
-use crate::partition::Partitions;
+use crate::partition::{Partition, Partitions};
+use crate::queues;
 use crate::replication::{
     Answers, Envelope, Group, GroupId, Kind, PeerError, PeerHandler, Peers, WIRE_VERSION,
     committed_entries,
@@ -269,6 +270,10 @@ impl Door {
                 let moved = self.group(id)?.transfer_to(BrokerId(to)).await;
                 moved.map(|()| Bytes::new()).map_err(|e| PeerError::Refused(e.to_string()))
             }
+            Kind::Queue | Kind::Receive => {
+                let partitions = self.rooms.read().partitions.clone();
+                queues::serve_peer(find(partitions.as_deref(), id)?, &message.body).await
+            }
             _ => self.group(id)?.handle(kind, message.body).await,
         }
     }
@@ -292,17 +297,25 @@ impl Door {
             })
             .boxed();
         match (kind, id) {
-            (Kind::Produce, GroupId::Partition(partition)) => {
+            (Kind::Produce, GroupId::Partition(_)) => {
                 let partitions = self.rooms.read().partitions.clone();
-                let partition = partitions.as_ref().and_then(|all| all.get(partition));
-                let partition = partition.ok_or_else(|| {
-                    PeerError::Refused(format!("this broker does not accept records for {id} yet"))
-                })?;
+                let partition = find(partitions.as_deref(), id)?;
                 Ok(partition.serve_forwarded(BrokerId(first.from), bodies))
             }
             _ => Ok(self.group(id)?.handle_stream(kind, bodies)),
         }
     }
+}
+
+/// Returns the partition that a message is about. There are none while this broker starts.
+fn find(partitions: Option<&Partitions>, id: GroupId) -> Result<&Partition, PeerError> {
+    let found = match id {
+        GroupId::Partition(partition) => partitions.and_then(|all| all.get(partition)),
+        GroupId::Metadata => None,
+    };
+    found.ok_or_else(|| {
+        PeerError::Refused(format!("this broker does not accept records for {id} yet"))
+    })
 }
 
 /// A wrapper that implements `PeerHandler` for a shared [`Door`], the dispatcher of other brokers' messages.

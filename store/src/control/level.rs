@@ -13,7 +13,7 @@ use super::view::group_ids;
 use crate::cluster::GroupStatus;
 use crate::error::StoreError;
 use crate::read::barrier::READ_WAIT;
-use crate::sessions::{LEVEL_ACCOUNTS, LEVEL_HEADERS, MetaCommand, SessionError};
+use crate::sessions::{LEVEL_ACCOUNTS, LEVEL_HEADERS, LEVEL_QUEUES, MetaCommand, SessionError};
 use crate::store::Store;
 
 /// Raises the cluster's format level (the version of its data formats) so that records may have headers, null keys and
@@ -31,6 +31,14 @@ pub async fn allow_headers(store: &Store) -> Result<(), StoreError> {
 /// As [`raise`].
 pub async fn allow_accounts(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_ACCOUNTS).await
+}
+
+/// Raises the cluster's format level so that it may have queues.
+///
+/// # Errors
+/// As [`raise`].
+pub async fn allow_queues(store: &Store) -> Result<(), StoreError> {
+    raise(store, LEVEL_QUEUES).await
 }
 
 /// Raises the format level: allows the cluster to write formats that older releases cannot read.

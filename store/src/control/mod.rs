@@ -18,6 +18,7 @@ mod change;
 mod consumers;
 mod keeper;
 mod level;
+mod moves;
 mod quorum;
 mod ready;
 mod view;
@@ -26,7 +27,8 @@ pub use audit::keep_audit;
 pub use change::{Change, change};
 pub use consumers::expire_consumers;
 pub use keeper::keep;
-pub use level::{allow_accounts, allow_headers};
+pub use level::{allow_accounts, allow_headers, allow_queues};
+pub use moves::keep_queues;
 pub use ready::obstacles;
 pub use view::{
     BrokerState, BrokerView, ClusterView, GroupView, PartitionView, ReplicaView, partitions,

@@ -10,12 +10,16 @@ use tokio_util::sync::CancellationToken;
 use super::Foundation;
 use crate::cluster::Pulse;
 use crate::costly::Costly;
-use crate::partition::retention::Keeper;
 use crate::partition::scrub::Scrub;
 use crate::partition::{Partition, Partitions, compression};
+use crate::retention::Keeper;
 use crate::sessions::Sessions;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
+
+/// The maximum number of workers that wait for messages at other brokers. A connection between brokers carries 1,024
+/// requests at a time. Further workers wait at this broker.
+const FAR_WAITS_MAX: usize = 1000;
 
 impl Foundation<'_> {
     /// Creates the `Store` through which client connections and HTTP requests reach the broker's data.
@@ -45,6 +49,7 @@ impl Foundation<'_> {
             stamp: self.stamp.clone(),
             inflight: Arc::new(Semaphore::new(inflight_bytes_max.div_ceil(PERMIT_BYTES))),
             inflight_bytes_max,
+            far_waits: Semaphore::new(FAR_WAITS_MAX),
             costly: Costly::default(),
             broker: self.config.broker,
             address,

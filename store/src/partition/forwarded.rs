@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use aklight_common::BrokerId;
+use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Body;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -123,8 +124,10 @@ impl Visit {
         let Ok(permit) = room.acquire_many_owned(bytes.min(BYTES_MAX)).await else {
             return Ticket::Known(Said::Batch(Err(ProduceError::NotLeader)));
         };
+        // A batch holds the names of its topics in full. A payload with the same text only costs a closer look.
+        let has_messages = memchr::memmem::find(&body.bytes, TOPIC_PREFIX.as_bytes()).is_some();
         let (parcel, answer) = Parcel::new(body, once, permit);
-        match self.entrance.mailbox.send(parcel.over(stream)).await {
+        match self.entrance.mailbox.send(parcel.with_messages(has_messages).over(stream)).await {
             Ok(()) => Ticket::Coming(answer),
             // Sending fails only if this broker is shutting down. Another broker will then lead the partition.
             Err(_) => Ticket::Known(Said::Batch(Err(ProduceError::NotLeader))),

@@ -25,8 +25,9 @@ use futures_util::stream::FuturesOrdered;
 use tokio::time::Instant;
 
 use super::admission::{self, Admitted, Each, LetIn};
+use super::desk::Claim;
 use super::machine::Learnt;
-use super::parcel::Parcel;
+use super::parcel::{Parcel, Waiting};
 use super::placed::{Placed, ProduceError};
 use crate::replication::{Applied, Group, Proposal, ProposeError};
 
@@ -97,6 +98,8 @@ struct Flight {
     parcel: Parcel,
     let_in: LetIn,
     each: Option<Vec<Each>>,
+    /// The workers that get messages of this batch.
+    claims: Vec<Claim>,
 }
 
 /// Stores the records of a partition while this broker leads it, for one Raft term.
@@ -183,16 +186,26 @@ impl Leading {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, parcel: Parcel) {
-        if let Err(full) = self.sequencer.check_room(parcel.len()) {
-            parcel.refuse(&ProduceError::NoRoom(full.to_string()));
-            return;
-        }
+        let parcel = match self.sequencer.check_room(parcel.len()) {
+            Ok(()) => parcel,
+            Err(full) => match despite(&full, parcel) {
+                Some(own) => own,
+                None => return,
+            },
+        };
         let admitted = self.admit(&parcel);
         let known = admitted.each.as_ref().filter(|_| !admitted.waits());
         if let Some(placed) = known.and_then(|each| admission::place(each, |_| None)) {
             return parcel.placed(&placed);
         }
-        let Admitted { body, let_in, each } = admitted;
+        let Admitted { mut body, let_in, each } = admitted;
+        let mut claims = Vec::new();
+        if parcel.has_messages
+            && !self.flights.iter().any(|flight| flight.parcel.has_messages)
+            && let Some(claimed) = body.as_ref().and_then(|body| self.learnt.desk.claim(body))
+        {
+            (body, claims) = (Some(claimed.0), claimed.1);
+        }
         let settled = match body {
             // This batch only repeats records of earlier batches that are still being stored. It must be answered after
             // those batches, so it is queued behind them with a dummy result.
@@ -205,7 +218,7 @@ impl Leading {
                 })
             }
         };
-        self.flights.push_back(Flight { number: self.number, parcel, let_in, each });
+        self.flights.push_back(Flight { number: self.number, parcel, let_in, each, claims });
         self.settling.push_back(settled);
         self.number += 1;
     }
@@ -236,12 +249,15 @@ impl Leading {
         let Some(settled) = self.settling.next().await else {
             return std::future::pending().await;
         };
-        let Some(flight) = self.flights.pop_front() else { return };
+        let Some(mut flight) = self.flights.pop_front() else { return };
         let error = match settled {
             Ok(applied) => {
                 self.bases.push_back((flight.number, applied.base_offset));
                 if self.bases.len() > PROPOSALS_MAX {
                     self.bases.pop_front();
+                }
+                for claim in std::mem::take(&mut flight.claims) {
+                    self.learnt.desk.grant(claim, applied.base_offset);
                 }
                 return self.settle(flight);
             }
@@ -300,6 +316,16 @@ impl Leading {
             })
             .collect();
     }
+}
+
+/// Refuses the records for which the disk has no room, and returns the others. The leader's own records may use half
+/// of the reserve, because a queue on a full disk can only be emptied by writing them.
+#[cold]
+fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
+    let bytes = parcel.len() as u64;
+    let has_half = matches!(full, NoRoom::Full { free, needed, .. } if *free >= needed / 2 + bytes);
+    let keep = |waiting: &Waiting| has_half && waiting.is_own();
+    parcel.keep(keep, |_| ProduceError::NoRoom(full.to_string()))
 }
 
 /// Returns the error for records that may or may not be stored. They were already sent to the leader or proposed to

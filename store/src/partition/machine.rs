@@ -6,11 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::Offset;
+use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Stored;
 use aklight_log::BatchKind;
+use aklight_queue::Table;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::desk::Desk;
 use super::sequences::{SavedPairs, SavedProducer, Sequences};
 use super::topics::{SavedTopics, Topics};
 use crate::replication::{Committed, Machine};
@@ -22,12 +25,15 @@ pub struct Learnt {
     pub sequences: Sequences,
     /// Creates the timestamps of the records.
     pub stamp: Arc<Stamp>,
+    /// The queues.
+    pub desk: Arc<Desk>,
     newest_us: AtomicU64,
 }
 
 impl Learnt {
     fn new(stamp: Arc<Stamp>) -> Self {
-        Self { sequences: Sequences::default(), stamp, newest_us: AtomicU64::new(0) }
+        let desk = Arc::new(Desk::new(stamp.clone()));
+        Self { sequences: Sequences::default(), stamp, desk, newest_us: AtomicU64::new(0) }
     }
 
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
@@ -45,6 +51,8 @@ pub struct RecordMachine {
     commits: Arc<watch::Sender<u64>>,
 }
 
+/// The first part of a checkpoint, which is JSON. If the partition has had a queue, a zero byte and the state of the
+/// queues follow.
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     topics: SavedTopics,
@@ -74,7 +82,8 @@ impl RecordMachine {
         let mut damage = None;
         let mut newest_us = entry.body.first_time_us;
         let mut once = Vec::new();
-        let records = read(entry, &mut damage);
+        let mut has_queues = false;
+        let records = read(entry, &mut damage, &mut has_queues);
         let records = records.map(|(offset, record)| {
             newest_us = newest_us.max(record.time_us);
             if let Some(of) = record.once {
@@ -87,6 +96,9 @@ impl RecordMachine {
             self.learnt.sequences.store(once.into_iter());
         }
         self.see(newest_us);
+        if has_queues {
+            self.learnt.desk.apply(entry.base_offset, entry.body);
+        }
         match damage {
             Some(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             None => Ok(()),
@@ -96,7 +108,13 @@ impl RecordMachine {
     fn save(&self, topics: SavedTopics, below: Offset) -> io::Result<Vec<u8>> {
         let sequences = Some(self.learnt.sequences.save(below));
         let checkpoint = Checkpoint { topics, producers: SavedPairs::new(), sequences };
-        Ok(serde_json::to_vec(&checkpoint)?)
+        let (mut bytes, queues) =
+            (serde_json::to_vec(&checkpoint)?, self.learnt.desk.table().save()?);
+        if !queues.is_empty() {
+            bytes.push(0);
+            bytes.extend(queues);
+        }
+        Ok(bytes)
     }
 
     /// Notes the time of the newest record. Records that this broker accepts from now on get timestamps after
@@ -107,13 +125,21 @@ impl RecordMachine {
     }
 }
 
-/// Returns the records of an entry. Stops at the first damaged record, and stores the error in `damage`.
+/// Returns the records of an entry. Stops at the first damaged record, and stores the error in `damage`. Sets
+/// `has_queues` if a record belongs to a queue.
 fn read<'a>(
     entry: &Committed<'a>,
     damage: &mut Option<aklight_common::record::BodyError>,
+    has_queues: &mut bool,
 ) -> impl Iterator<Item = (Offset, Stored<'a, &'a [u8]>)> {
     let mut records = entry.body.stored_records();
-    let records = std::iter::from_fn(move || records.next(Some));
+    let records = std::iter::from_fn(move || {
+        records.next(|topic| {
+            *has_queues |=
+                topic.first() == Some(&b'$') && topic.starts_with(TOPIC_PREFIX.as_bytes());
+            Some(topic)
+        })
+    });
     let records = records.map_while(|record| record.map_err(|error| *damage = Some(error)).ok());
     (entry.base_offset.0..).map(Offset).zip(records)
 }
@@ -144,6 +170,11 @@ impl Machine for RecordMachine {
     }
 
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
+        let mut parts = checkpoint.splitn(2, |byte| *byte == 0);
+        let (checkpoint, queues) =
+            (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let desk = &self.learnt.desk;
+        *desk.table() = Table::restore(queues, desk.now())?;
         let saved = if checkpoint.is_empty() {
             Checkpoint::default()
         } else {
@@ -161,7 +192,8 @@ impl Machine for RecordMachine {
     }
 
     /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
-    /// list itself while it applies the records from `start` on.
+    /// list itself while it applies the records from `start` on. The queues are in their present state, and ignore
+    /// the records that this state already covers.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         Some(self.save(SavedTopics::default(), start))
     }

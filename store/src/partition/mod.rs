@@ -10,13 +10,14 @@
 //! PRODUCE_ONCE for repeats, and `leading` then proposes the records to the Raft group. Otherwise, `following` forwards
 //! the batches to the leader, in order (`passing`, `streams`). On every broker, the module `machine` applies the
 //! committed records. It counts topics, remembers the sequence numbers of records (`sequences`), and moves the high
-//! watermark, up to which readers may read.
+//! watermark, up to which readers may read. It passes the records of queues on to the `desk`.
 //!
 //! Invariant: start ≤ high watermark ≤ the log's end.
 
 mod actor;
 mod admission;
 pub mod compression;
+pub mod desk;
 mod following;
 mod forwarded;
 mod leading;
@@ -25,7 +26,6 @@ mod mailbox;
 mod parcel;
 mod passing;
 mod placed;
-pub mod retention;
 pub mod scrub;
 pub mod sequences;
 mod streams;
@@ -35,16 +35,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::partitioner::Partitioner;
-use aklight_common::{BrokerId, Offset, PartitionId};
+use aklight_common::queue::QueueName;
+use aklight_common::record::Body;
+use aklight_common::{BrokerId, Offset, PartitionId, Term};
 use aklight_log::Log;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::StoreError;
 use crate::replication::{Answers, Group, GroupStatus, Peers};
 use crate::stamp::Stamp;
+use desk::Desk;
 use forwarded::Entrance;
 use leading::GroupSequencer;
 use mailbox::Mailbox;
@@ -89,6 +92,16 @@ pub struct Partition {
     /// The partition's topics.
     pub topics: Arc<Topics>,
     pub(crate) group: Group,
+    pub(crate) peers: Arc<Peers>,
+    /// Cancelled when the partition accepts no more records.
+    pub(crate) stop: CancellationToken,
+    /// The partition's queues.
+    pub(crate) desk: Arc<Desk>,
+    /// Notified when messages must move to another queue.
+    pub(crate) moving: Notify,
+    /// Held while the leader carries messages of queues forward.
+    pub(crate) carrying: Mutex<()>,
+    streams: Arc<Streams>,
     stamp: Arc<Stamp>,
     mailbox: Mailbox,
     entrance: Entrance,
@@ -109,15 +122,29 @@ impl Partition {
             sequencer: Arc::new(GroupSequencer { group: group.clone(), log: log.clone() }),
             learnt: machine.learnt.clone(),
             streams: streams.clone(),
-            peers,
+            peers: peers.clone(),
             roles: group.roles(),
             inbox,
-            stop,
+            stop: stop.clone(),
             state: actor::ActorState::default(),
         };
-        let entrance = Entrance::new(mailbox.clone(), group.roles(), streams);
-        let high_watermark = machine.high_watermark();
-        (Self { id, log, topics, group, stamp, mailbox, entrance, high_watermark }, actor)
+        let partition = Self {
+            entrance: Entrance::new(mailbox.clone(), group.roles(), streams.clone()),
+            high_watermark: machine.high_watermark(),
+            desk: machine.learnt.desk.clone(),
+            moving: Notify::new(),
+            carrying: Mutex::new(()),
+            id,
+            log,
+            topics,
+            group,
+            peers,
+            stop,
+            streams,
+            stamp,
+            mailbox,
+        };
+        (partition, actor)
     }
 
     /// Returns the first offset that is kept.
@@ -128,6 +155,12 @@ impl Partition {
     /// Returns the high watermark: the offset after the last record that readers may see.
     pub fn end(&self) -> Offset {
         *self.high_watermark.borrow()
+    }
+
+    /// Waits until the high watermark has reached an offset.
+    pub async fn reach(&self, end: Offset) {
+        // The sender lives as long as the partition's group.
+        let _ = self.high_watermark.clone().wait_for(|now| *now >= end).await;
     }
 
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
@@ -159,6 +192,19 @@ impl Partition {
     /// Gives the batch back when the broker is shutting down.
     pub async fn take(&self, batch: Parcel) -> Result<(), Box<Parcel>> {
         self.mailbox.take(batch).await
+    }
+
+    /// Stores records that the leader of `term` has written about its queues. They are never passed to another leader,
+    /// and they may use a part of the disk's reserve.
+    ///
+    /// # Errors
+    /// When it is not certain that the records are stored.
+    pub async fn store_own(&self, body: Body, term: Term) -> Result<(), StoreError> {
+        let (parcel, told) = Parcel::own(body, self.streams.begin(self.peers.me(), term));
+        // A parcel that is given back is dropped, which ends the wait.
+        let _ = self.take(parcel).await;
+        let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
+        told.await.map_err(stopping)?.map(drop).map_err(StoreError::from)
     }
 }
 
@@ -201,6 +247,14 @@ impl Partitions {
                 format!("there is no partition {id}: this cluster has {count}, counted from 0");
             StoreError::NoPartition(text)
         })
+    }
+
+    /// Returns the partition that holds a queue.
+    ///
+    /// # Errors
+    /// As [`Self::find`].
+    pub fn of_queue(&self, name: &str) -> Result<&Partition, StoreError> {
+        self.find(QueueName::partition_of(name, self.partitioner.partitions()))
     }
 
     /// Returns the number of partitions.

@@ -18,6 +18,9 @@ use super::streams::StreamId;
 /// The channel for the answer to a caller.
 type AnswerSender = oneshot::Sender<Result<Placed, ProduceError>>;
 
+/// The channel on which a caller gets its answer.
+type AnswerReceiver = oneshot::Receiver<Result<Placed, ProduceError>>;
+
 /// A caller that waits until its records are stored. The records are part of a batch ([`Parcel`]).
 #[derive(Debug)]
 pub(super) struct Waiting {
@@ -30,7 +33,8 @@ pub(super) struct Waiting {
     /// The stream over which another broker sent the records, if one did.
     pub(super) from: Option<StreamId>,
     answer: Option<AnswerSender>,
-    _permit: OwnedSemaphorePermit,
+    /// The share of a memory budget. Only the leader's own records have none, because it writes one batch at a time.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Records on their way into one partition, in order, and the callers that wait until they are stored.
@@ -39,6 +43,8 @@ pub struct Parcel {
     pub(super) body: Body,
     /// The number of records that have a sequence number (PRODUCE_ONCE).
     pub(super) once: u32,
+    /// Whether a record may be a message for a queue.
+    pub(super) has_messages: bool,
     waiting: Vec<Waiting>,
 }
 
@@ -48,11 +54,21 @@ impl Parcel {
     /// a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is released when their
     /// outcome is known.
     #[must_use]
-    pub fn new(
+    pub fn new(body: Body, once: u32, permit: OwnedSemaphorePermit) -> (Self, AnswerReceiver) {
+        Self::of_one(body, once, Some(permit))
+    }
+
+    /// Returns a parcel with the leader's own records, which are valid only in the term of `stream`.
+    pub(super) fn own(body: Body, stream: StreamId) -> (Self, AnswerReceiver) {
+        let (parcel, told) = Self::of_one(body, 0, None);
+        (parcel.over(stream), told)
+    }
+
+    fn of_one(
         body: Body,
         once: u32,
-        permit: OwnedSemaphorePermit,
-    ) -> (Self, oneshot::Receiver<Result<Placed, ProduceError>>) {
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> (Self, AnswerReceiver) {
         let (answer, told) = oneshot::channel();
         let waiting = Waiting {
             first: 0,
@@ -60,9 +76,15 @@ impl Parcel {
             deadline: Instant::now() + PRODUCE_WAIT,
             from: None,
             answer: Some(answer),
-            _permit: permit,
+            permit,
         };
-        (Self { body, once, waiting: vec![waiting] }, told)
+        (Self { body, once, has_messages: false, waiting: vec![waiting] }, told)
+    }
+
+    /// Sets whether a record is a message for a queue.
+    #[must_use]
+    pub fn with_messages(self, has_messages: bool) -> Self {
+        Self { has_messages, ..self }
     }
 
     /// Marks the records as forwarded by another broker over `stream`.
@@ -96,6 +118,7 @@ impl Parcel {
         if parcels.len() <= 1 {
             return parcels.pop();
         }
+        let has_messages = parcels.iter().any(|parcel| parcel.has_messages);
         let mut builder = Builder::default();
         let (mut once, mut waiting) = (0, Vec::with_capacity(parcels.len()));
         let mut next_us = parcels.first().map_or(0, |first| first.body.first_time_us);
@@ -111,7 +134,7 @@ impl Parcel {
             let theirs = parcel.waiting.into_iter();
             waiting.extend(theirs.map(|his| Waiting { first: first + his.first, ..his }));
         }
-        Some(Self { body: builder.body.finish(), once, waiting })
+        Some(Self { body: builder.body.finish(), once, has_messages, waiting })
     }
 
     /// Filters a batch that may hold the records of several callers. Each caller for which `keep` returns false gets an
@@ -139,7 +162,12 @@ impl Parcel {
             waiting.push(Waiting { first, ..his });
         }
         let (body, once) = (builder.body.finish(), builder.once);
-        (!waiting.is_empty()).then_some(Self { body, once, waiting })
+        (!waiting.is_empty()).then_some(Self {
+            body,
+            once,
+            has_messages: self.has_messages,
+            waiting,
+        })
     }
 
     /// Tells every caller where its records are stored.
@@ -173,6 +201,11 @@ impl Parcel {
 }
 
 impl Waiting {
+    /// Whether the records are the leader's own.
+    pub(super) const fn is_own(&self) -> bool {
+        self.permit.is_none()
+    }
+
     fn tell(&mut self, result: Result<Placed, ProduceError>) {
         if let Some(answer) = self.answer.take() {
             // A connection that is closed needs no answer. Its records are processed all the same.

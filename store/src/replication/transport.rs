@@ -62,6 +62,10 @@ pub enum Kind {
     MoveLeader = 14,
     /// Raft: a heartbeat.
     Heartbeat = 15,
+    /// A request about queues for the leader of a partition.
+    Queue = 16,
+    /// The same, for a worker that waits for messages.
+    Receive = 17,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -75,15 +79,12 @@ pub enum Lane {
     Bulk,
     /// Records and commands that a broker forwards to the leader of a Raft group.
     Forward,
-}
-
-impl Lane {
-    /// All lanes. A lane is a separate connection for one class of messages.
-    pub const ALL: [Self; 4] = [Self::Control, Self::Append, Self::Bulk, Self::Forward];
+    /// Workers that wait for messages. They can occupy a connection for minutes.
+    Waiting,
 }
 
 impl Kind {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 17] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -99,6 +100,8 @@ impl Kind {
         Self::Fault,
         Self::MoveLeader,
         Self::Heartbeat,
+        Self::Queue,
+        Self::Receive,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -113,7 +116,8 @@ impl Kind {
         match self {
             Self::Append => Lane::Append,
             Self::Snapshot | Self::Entries => Lane::Bulk,
-            Self::Produce | Self::Command => Lane::Forward,
+            Self::Produce | Self::Command | Self::Queue => Lane::Forward,
+            Self::Receive => Lane::Waiting,
             _ => Lane::Control,
         }
     }

@@ -27,7 +27,11 @@ use crate::replication::{Committed, GroupId, Machine, too_new};
 /// | 0 | 0.1.0 before December 2026 |
 /// | 1 | [`MetaCommand::Forget`]; records with [extras](aklight_common::record::Extras) |
 /// | 2 | [`MetaCommand::Accounts`] |
-pub const FORMAT_LEVEL: u32 = 2;
+/// | 3 | queues |
+pub const FORMAT_LEVEL: u32 = 3;
+
+/// The first format level at which partitions have queues.
+pub const LEVEL_QUEUES: u32 = 3;
 
 /// The first format level at which the metadata holds accounts and sessions.
 pub const LEVEL_ACCOUNTS: u32 = 2;

@@ -26,8 +26,8 @@ use crate::stamp::Stamp;
 
 pub use expiry::{Expiry, Overdue};
 pub use metadata::{
-    BrokerInfo, FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, MetaCommand,
-    MetadataMachine, Standing,
+    BrokerInfo, FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_QUEUES,
+    MetaCommand, MetadataMachine, Standing,
 };
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a

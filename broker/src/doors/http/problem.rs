@@ -70,7 +70,7 @@ impl From<StoreError> for Problem {
             StoreError::Invalid(_) | StoreError::NoPartition(_) | StoreError::OutOfRange(_) => {
                 StatusCode::BAD_REQUEST
             }
-            StoreError::NoConsumer(_) => StatusCode::NOT_FOUND,
+            StoreError::NoConsumer(_) | StoreError::NoQueue(_) => StatusCode::NOT_FOUND,
             StoreError::Denied(denial) => return denial.into(),
             StoreError::Forbidden(_) => StatusCode::FORBIDDEN,
             StoreError::Refused(_) => StatusCode::CONFLICT,

@@ -11,6 +11,9 @@
 //! records are down to a tenth of the disk, so that an endlessly growing file cannot displace all of them at once.
 //! Before the broker deletes records for lack of space, it compresses segments and gives a warning.
 //!
+//! Unfinished messages of queues are never deleted. The leader writes them again at the end of the log before a broker
+//! deletes the segment that holds them.
+//!
 //! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
 //! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
 //! steps leaves a segment whose records are no longer counted, and the next round of retention deletes it.
@@ -23,8 +26,9 @@ use aklight_common::RaftIndex;
 use aklight_log::{Retention, TopicCounts};
 use tokio_util::sync::CancellationToken;
 
-use super::{Partition, Partitions};
 use crate::events::Events;
+use crate::partition::{Partition, Partitions};
+use crate::queues;
 use crate::replication::off_the_runtime;
 use crate::stats::Stats;
 
@@ -82,15 +86,18 @@ impl Keeper {
         let mut shortage = Shortage(0);
         // The first round of retention starts at once, to finish any deletion that a crash has interrupted.
         loop {
-            for partition in self.partitions.iter() {
-                self.keep(partition, &self.retention).await;
-            }
+            let mut kept_bytes = self.retention.bytes.unwrap_or(u64::MAX);
             if let Some(room) = &mut room {
                 if let Some(free) = self.free_bytes() {
                     room.note(free + self.kept_bytes());
                 }
                 let bytes_max = room.for_records(self.reserve_bytes);
                 self.stats.disk_bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
+                kept_bytes = kept_bytes.min(bytes_max / self.partitions.len() as u64);
+            }
+            self.partitions.iter().for_each(|partition| partition.desk.set_kept_bytes(kept_bytes));
+            for partition in self.partitions.iter() {
+                self.keep(partition, &self.retention).await;
             }
             for _ in 0..LOOKS {
                 if let (Some(room), Some(disk_bytes)) = (&room, self.disk_bytes) {
@@ -238,6 +245,9 @@ async fn apply(
     if partition.group.applied().is_none_or(|applied| applied < upto) {
         return Ok(());
     }
+    if !clear_of_messages(partition, upto).await? {
+        return Ok(());
+    }
     let mut dropped = counts(partition, upto)?;
     if let Some(taken) = cut_short {
         // A crash interrupted an earlier purge. That purge had already subtracted the records up to index `taken` from
@@ -251,6 +261,22 @@ async fn apply(
     let start = partition.start();
     events.info("retention", format!("partition {} now starts at offset {start}", partition.id));
     Ok(())
+}
+
+/// Has the unfinished messages in the entries up to `upto` carried forward. Returns whether none is left there.
+async fn clear_of_messages(partition: &Partition, upto: RaftIndex) -> std::io::Result<bool> {
+    let below = partition.log.offset_of(upto.next()).unwrap_or_else(|| partition.end());
+    let is_clear = || partition.desk.table().iter().all(|q| q.before(below.0, 1).is_empty());
+    if is_clear() {
+        return Ok(true);
+    }
+    // If the log holds little else, writing the messages again would free no space, and would never end.
+    if partition.log.bounds().bytes < partition.desk.table().bytes() / 4 * 5 {
+        return Ok(false);
+    }
+    let carried = queues::carry(partition, below).await;
+    carried.map_err(|error| io::Error::other(format!("they hold unfinished messages: {error}")))?;
+    Ok(is_clear())
 }
 
 fn counts(partition: &Partition, upto: RaftIndex) -> std::io::Result<TopicCounts> {

@@ -1,0 +1,58 @@
+//! Recognizes messages whose deduplication id was used in the last five minutes.
+//!
+//! A duplicate is stored in the log like any record, but does not enter its queue. Only the times of records decide
+//! what is forgotten, so every copy of the partition drops the same messages.
+
+use std::collections::{HashMap, VecDeque};
+
+use aklight_common::queue::DEDUP_MS;
+
+use crate::message::hash;
+
+/// The offset at which a queue was created, and the hash of a deduplication id.
+type Key = (u64, u128);
+
+/// A key, with the time and the id of the message that used it first.
+pub(crate) type Use = (Key, u64, u64);
+
+/// The recent deduplication ids of a partition.
+#[derive(Debug, Default)]
+pub(crate) struct Dedup {
+    /// Oldest first.
+    pub uses: VecDeque<Use>,
+    ids: HashMap<Key, u64>,
+}
+
+impl Dedup {
+    pub fn new(uses: VecDeque<Use>) -> Self {
+        Self { ids: uses.iter().map(|(key, _, id)| (*key, *id)).collect(), uses }
+    }
+
+    /// Notes that the message `id` uses a deduplication id. Returns false if it is a duplicate.
+    pub fn admit(&mut self, queue: u64, dedup: &[u8], time_ms: u64, id: u64) -> bool {
+        let key = (queue, hash(dedup));
+        let is_new = *self.ids.entry(key).or_insert(id) == id;
+        if is_new {
+            self.uses.push_back((key, time_ms, id));
+        }
+        is_new
+    }
+
+    /// Returns the id of the message that used a deduplication id first.
+    pub fn first(&self, queue: u64, dedup: &[u8]) -> Option<u64> {
+        self.ids.get(&(queue, hash(dedup))).copied()
+    }
+
+    /// Whether the oldest id would be forgotten at this time. A time far before it comes from a corrected clock.
+    pub fn has_old(&self, time_ms: u64) -> bool {
+        self.uses.front().is_some_and(|(_, used_ms, _)| used_ms.abs_diff(time_ms) >= DEDUP_MS)
+    }
+
+    pub fn forget_old(&mut self, time_ms: u64) {
+        while self.has_old(time_ms)
+            && let Some((key, ..)) = self.uses.pop_front()
+        {
+            self.ids.remove(&key);
+        }
+    }
+}

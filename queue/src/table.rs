@@ -1,0 +1,211 @@
+//! The queues of one partition.
+//!
+//! The table remembers how far it has applied the log, and ignores records before that point. So a snapshot may hold
+//! a later state than the records that follow it, and the result is the same.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+
+use aklight_common::queue::QueueName;
+use aklight_common::record::Record;
+
+use crate::dedup::{Dedup, Use};
+use crate::fact::Fact;
+use crate::message::{Options, Topic, carried_id};
+use crate::queue::{Queue, SavedQueue};
+use crate::run::{Moment, Run};
+
+/// The maximum number of queues in a partition. The leader looks at each of them before it writes facts.
+const QUEUES_MAX: usize = 4096;
+
+/// Sending is refused when a snapshot of the table would have about this many bytes. A snapshot must fit into one
+/// message between brokers, which has at most 72 MiB.
+const SAVED_BYTES_MAX: usize = 52 << 20;
+
+/// The bytes of a run in a snapshot. A run takes 25 to 60.
+const RUN_BYTES: usize = 48;
+
+/// The bytes of a deduplication id in a snapshot.
+const DEDUP_BYTES: usize = 36;
+
+/// The queues of one partition, by name.
+#[derive(Debug, Default)]
+pub struct Table {
+    queues: BTreeMap<QueueName, Queue>,
+    dedup: Dedup,
+    /// The offset after the last record of a queue that was applied.
+    end: u64,
+}
+
+impl Table {
+    /// Applies a committed record. Records of other topics, and facts that this release does not know, are ignored.
+    pub fn apply(&mut self, offset: u64, record: &Record<'_>, now: Moment) {
+        let Some((name, topic)) = Topic::read(record.topic).filter(|_| offset >= self.end) else {
+            return;
+        };
+        self.end = offset + 1;
+        let time_ms = record.time_us / 1000;
+        self.dedup.forget_old(time_ms);
+        match topic {
+            Topic::Messages => {
+                let queue = match self.queues.get_mut(name) {
+                    Some(queue) => Some(queue),
+                    None => create(&mut self.queues, name, offset, time_ms),
+                };
+                let options = Options::of(record.extras);
+                let mut is_new = |queue, id| self.dedup.admit(queue, id, time_ms, offset);
+                if let Some(queue) = queue
+                    && options.dedup.is_none_or(|id| is_new(queue.created(), id))
+                {
+                    queue.add(offset, record, options, now);
+                }
+            }
+            Topic::Carried => {
+                if let Some((queue, id)) = self.queues.get_mut(name).zip(carried_id(record)) {
+                    queue.relocate(id, offset);
+                }
+            }
+            Topic::State => {
+                match (serde_json::from_slice(record.payload), self.queues.get_mut(name)) {
+                    (Ok(Fact::Settings { settings, after: None }), None) => {
+                        if let Some(queue) = create(&mut self.queues, name, offset, time_ms) {
+                            queue.configure(settings, offset, time_ms);
+                        }
+                    }
+                    (Ok(Fact::Settings { settings, after }), Some(queue)) => {
+                        if after == Some(queue.changed()) {
+                            queue.configure(settings, offset, time_ms);
+                        }
+                    }
+                    (Ok(Fact::Delete {}), _) => drop(self.queues.remove(name)),
+                    (Ok(fact), Some(queue)) => queue.apply(fact, offset, time_ms, now),
+                    (Ok(_), None) | (Err(_), _) => {}
+                }
+            }
+        }
+    }
+
+    /// Returns the queue with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Queue> {
+        self.queues.get(name)
+    }
+
+    /// Returns the queues in the order of their names.
+    pub fn iter(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values()
+    }
+
+    /// Returns for each receipt of a fact that was just applied whether the fact holds for all of its messages. For
+    /// settings, the one item says whether the queue has them.
+    #[must_use]
+    pub fn confirms(&self, name: &QueueName, fact: &Fact) -> Vec<bool> {
+        match (self.queues.get(name), fact) {
+            (Some(queue), _) => queue.confirms(fact),
+            (None, Fact::Settings { .. }) => vec![false],
+            (None, _) => Queue::new(name.clone(), 0, 0).confirms(fact),
+        }
+    }
+
+    /// Returns the id of the message that used a deduplication id first.
+    #[must_use]
+    pub fn first_with(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
+        self.dedup.first(self.queues.get(name)?.created(), dedup)
+    }
+
+    /// Makes the messages ready whose delay or visibility timeout has passed.
+    pub fn advance(&mut self, now: Moment) {
+        self.queues.values_mut().for_each(|queue| queue.runs.advance(now));
+    }
+
+    /// Gives every message in hand its full visibility timeout again. A new leader does this, because it does not know
+    /// when the old one handed the messages out.
+    pub fn restart_timeouts(&mut self, now: Moment) {
+        self.queues.values_mut().for_each(|queue| queue.runs.restart_timeouts(now));
+    }
+
+    /// Returns the size of all unfinished messages.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.iter().map(|queue| queue.runs.bytes).sum()
+    }
+
+    /// Returns how many more bytes a queue accepts, in a partition that keeps `kept_bytes`.
+    ///
+    /// One queue may hold a quarter of that, and all together half. Retention writes unfinished messages again before
+    /// it deletes them, so it would free no space if they filled the log.
+    ///
+    /// # Errors
+    /// When the queue accepts nothing. The text says why.
+    pub fn room(&self, name: &str, kept_bytes: u64, now: Moment) -> Result<u64, String> {
+        let queue = self.queues.get(name);
+        let (own, all) = (queue.map_or(0, |queue| queue.runs.bytes), self.bytes());
+        let more = "let workers finish messages, or give the broker more space (--retention-bytes)";
+        Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {
+            format!("the partition of {name} has {QUEUES_MAX} queues: delete some")
+        } else if own >= kept_bytes / 4 {
+            format!("queue {name} holds {own} bytes, a quarter of what its partition keeps: {more}")
+        } else if all >= kept_bytes / 2 {
+            format!("the queues in the partition of {name} hold half of what it keeps: {more}")
+        } else if self.saved_bytes(now) >= SAVED_BYTES_MAX {
+            format!(
+                "the partition of {name} tracks about a million single messages and deduplication ids, which is its limit: let workers finish messages"
+            )
+        } else {
+            return Ok((kept_bytes / 4 - own).min(kept_bytes / 2 - all));
+        })
+    }
+
+    fn saved_bytes(&self, now: Moment) -> usize {
+        let of_queue = |queue: &Queue| {
+            queue.runs.by_id.len() * RUN_BYTES
+                + queue.histories.bytes
+                + queue.settings().labels_bytes()
+        };
+        // Only a new record makes the table forget old ids, so they must not keep that record out.
+        let ids = if self.dedup.has_old(now.log_ms) { 0 } else { self.dedup.uses.len() };
+        self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
+    }
+
+    /// Returns the table as bytes for a checkpoint. They are empty if the partition has never had a queue.
+    ///
+    /// # Errors
+    /// When the table cannot be encoded.
+    pub fn save(&self) -> io::Result<Vec<u8>> {
+        if self.end == 0 {
+            return Ok(Vec::new());
+        }
+        let queues: Vec<_> = self.iter().map(Queue::save).collect();
+        postcard::to_allocvec(&(self.end, &self.dedup.uses, queues)).map_err(invalid)
+    }
+
+    /// Reads what [`Self::save`] returned. All timers start at `now`.
+    ///
+    /// # Errors
+    /// When the bytes are something else.
+    pub fn restore(saved: &[u8], now: Moment) -> io::Result<Self> {
+        if saved.is_empty() {
+            return Ok(Self::default());
+        }
+        let (end, uses, queues): (u64, VecDeque<Use>, Vec<SavedQueue<Run>>) =
+            postcard::from_bytes(saved).map_err(invalid)?;
+        let queues = queues.into_iter().map(|saved| {
+            Queue::restore(saved, now).map(|queue| (queue.name().clone(), queue)).map_err(invalid)
+        });
+        Ok(Self { queues: queues.collect::<io::Result<_>>()?, dedup: Dedup::new(uses), end })
+    }
+}
+
+fn create<'a>(
+    queues: &'a mut BTreeMap<QueueName, Queue>,
+    name: &str,
+    offset: u64,
+    time_ms: u64,
+) -> Option<&'a mut Queue> {
+    let name: QueueName = name.parse().ok()?;
+    Some(queues.entry(name.clone()).or_insert_with(|| Queue::new(name, offset, time_ms)))
+}
+
+fn invalid(error: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the state of the queues: {error}"))
+}

@@ -1,0 +1,129 @@
+//! Moves messages to other queues: dead letters, and messages that a person sends back with `redrive`.
+//!
+//! A move has three steps. The fact `move` gives each message a sequence, and no worker gets it from then on. The
+//! message is then written to its new queue with that sequence, as by PRODUCE_ONCE. Last, the fact `remove` ends it in
+//! its old queue. A new leader repeats the second step, and the sequence keeps the message from arriving twice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::queue::{QueueName, header};
+use aklight_common::record::{Once, Record};
+use aklight_queue::{Fact, Ids, Move, Piece, Removal, moved_headers};
+use tokio::time::sleep;
+
+use crate::error::StoreError;
+use crate::partition::Partition;
+use crate::partition::desk::Work;
+use crate::queues;
+use crate::replication::Role;
+use crate::store::Store;
+use crate::writer::{MOVER_PREFIX, Writer};
+
+/// About this many bytes are moved at a time. These are at most 4,096 messages, and a partition remembers twice as many
+/// sequences of a producer.
+const BYTES: u64 = 256 << 10;
+
+/// The pause after a move has failed, for example because the new queue is full.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Starts a task for each partition that runs its dispatcher and moves its messages, until the broker stops.
+pub fn keep_queues(store: &Arc<Store>) {
+    for index in 0..store.partitions.len() {
+        let store = store.clone();
+        tokio::spawn(async move {
+            let Some(partition) = store.partitions.iter().nth(index) else { return };
+            tokio::select! {
+                biased;
+                () = queues::dispatch(partition) => {}
+                () = keep_moving(&store, partition) => {}
+            }
+        });
+    }
+}
+
+async fn keep_moving(store: &Arc<Store>, partition: &Partition) {
+    loop {
+        partition.moving.notified().await;
+        if !matches!(partition.group().role(), Role::Leads(_)) {
+            continue;
+        }
+        let moving: Vec<_> = (partition.desk.table().iter())
+            .map(|queue| (queue.name().clone(), queue.created(), queue.moving(BYTES)))
+            .filter(|(_, _, pieces)| !pieces.is_empty())
+            .collect();
+        let mut has_failed = false;
+        for (queue, created, pieces) in moving {
+            if let Err(error) = move_some(store, partition, &queue, created, &pieces).await {
+                tracing::debug!(%queue, %error, "messages cannot move yet");
+                has_failed = true;
+            }
+        }
+        if has_failed {
+            sleep(PAUSE).await;
+            partition.moving.notify_one();
+        }
+    }
+}
+
+async fn move_some(
+    store: &Arc<Store>,
+    partition: &Partition,
+    queue: &QueueName,
+    created: u64,
+    pieces: &[Piece],
+) -> Result<(), StoreError> {
+    let producer = format!("{MOVER_PREFIX}{}.{created}", partition.id);
+    let mut writer = Writer::new(store.clone(), None);
+    let (mut messages, mut added) = (Vec::new(), Ok(()));
+    let reading = queues::read(partition, queue, pieces, |piece, id, record| {
+        // Sequences are written in their order, so nothing is added after a message that was refused.
+        let (Some(moving), Ok(())) = (&piece.moving, &added) else { return };
+        let notes = if moving.dead { notes(partition, queue, piece, id) } else { Vec::new() };
+        let extras = moved_headers(record.extras, &notes);
+        let topic = target(queue, moving, record).topic();
+        let once = Some(Once { producer: &producer, sequence: moving.sequence(id) });
+        added =
+            writer.add(&Record { topic: &topic, once, extras: extras.get(), ..*record }).map(drop);
+        if added.is_ok() {
+            Ids(id, 1).add_to(&mut messages);
+        }
+    });
+    reading.await?;
+    // A sequence that is too old to be remembered was stored before, because higher ones have been stored since.
+    for ticket in writer.hand_in().await {
+        ticket.settled().await?;
+    }
+    if !messages.is_empty() {
+        let fact = Fact::Remove { messages, why: Removal::Moved };
+        queues::write(partition, queue.clone(), Work::Fact(fact)).await?;
+    }
+    added
+}
+
+/// Returns the headers that tell the story of a dead letter.
+fn notes(
+    partition: &Partition,
+    queue: &QueueName,
+    piece: &Piece,
+    id: u64,
+) -> Vec<(&'static str, String)> {
+    let table = partition.desk.table();
+    let history = table.get(queue.as_str()).and_then(|queue| queue.history(id));
+    let (lines, reason) = history.unwrap_or(("", "not recorded"));
+    vec![
+        (header::FROM, queue.to_string()),
+        (header::REASON, reason.to_owned()),
+        (header::ATTEMPTS, piece.receipt.attempt.to_string()),
+        (header::HISTORY, lines.to_owned()),
+    ]
+}
+
+/// Returns the queue to which a message moves. A message without an origin goes to the end of its own queue.
+fn target(queue: &QueueName, moving: &Move, record: &Record<'_>) -> QueueName {
+    let origin = || {
+        let (_, from) = record.extras.headers().find(|(name, _)| *name == header::FROM)?;
+        std::str::from_utf8(from).ok()?.parse().ok()
+    };
+    moving.to.clone().or_else(origin).unwrap_or_else(|| queue.clone())
+}

@@ -1,0 +1,253 @@
+//! The queues of one partition, and the requests that wait for them on this broker.
+//!
+//! Three parties meet here. `machine` applies committed records to the table. The dispatcher (`queues/dispatcher.rs`)
+//! takes the waiting requests and writes facts for them. `leading` serves waiting workers from a batch that it is about
+//! to propose ([`Desk::claim`]).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use aklight_common::Offset;
+use aklight_common::queue::{QueueName, Receipt, Settings};
+use aklight_common::record::{Body, BodyBuilder, ExtrasBuf, Record};
+use aklight_queue::{Arrivals, Fact, Ids, Moment, Piece, Table, Topic};
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use crate::error::StoreError;
+use crate::stamp::Stamp;
+
+/// Workers are served from batches of at most this size. The batch is copied to add the facts, and a larger batch
+/// takes so long to write that a second commit does not matter.
+const CLAIMED_BYTES_MAX: usize = 1 << 20;
+
+/// The maximum number of workers that are served from one batch.
+const CLAIMS_MAX: usize = 1024;
+
+/// What a worker asks of a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wanted {
+    /// The maximum number of messages.
+    pub max: u32,
+    /// How long to wait for the first message.
+    pub wait_ms: u32,
+    /// The visibility timeout, or `None` for that of the queue.
+    pub hold_ms: Option<u32>,
+    /// Whether the answer may hold several messages of one group.
+    pub whole_groups: bool,
+}
+
+/// A worker that waits for messages.
+pub struct Waiter {
+    pub wanted: Wanted,
+    /// The name of the worker in the log.
+    pub by: String,
+    /// The time at which the worker gets an empty answer.
+    pub until: Instant,
+    pub answer: oneshot::Sender<Result<Grant, StoreError>>,
+}
+
+/// The messages that a committed `take` has given to a worker.
+#[derive(Default)]
+pub struct Grant {
+    pub pieces: Vec<Piece>,
+    pub hold_ms: u32,
+}
+
+/// A request to write records about a queue.
+pub struct Job {
+    pub queue: QueueName,
+    pub work: Work,
+    pub answer: oneshot::Sender<Result<Written, StoreError>>,
+}
+
+/// What a [`Job`] writes.
+pub enum Work {
+    Fact(Fact),
+    /// Moves some of the messages before the id `below` that no worker holds.
+    Redrive {
+        to: Option<QueueName>,
+        below: u64,
+    },
+    /// Writes messages again: the key, the payload and the headers of each.
+    Carry(Vec<(Vec<u8>, Vec<u8>, ExtrasBuf)>),
+}
+
+/// The result of a [`Job`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Written {
+    /// See [`Table::confirms`].
+    pub confirmed: Vec<bool>,
+    /// The number of messages that were moved or carried.
+    pub messages: u64,
+}
+
+/// The requests that wait, oldest first.
+#[derive(Default)]
+pub struct Requests {
+    pub jobs: VecDeque<Job>,
+    pub waiters: BTreeMap<QueueName, VecDeque<Waiter>>,
+}
+
+/// The queues of one partition. A caller that needs both locks takes that of the table first.
+pub struct Desk {
+    table: Mutex<Table>,
+    pub requests: Mutex<Requests>,
+    /// Notified when the table has changed or a request has arrived.
+    pub changed: Notify,
+    /// The number of bytes that retention lets the partition keep.
+    kept_bytes: AtomicU64,
+    stamp: Arc<Stamp>,
+}
+
+/// A worker for whom a `take` is on its way into the log.
+pub struct Claim {
+    pub queue: QueueName,
+    pub waiter: Waiter,
+    pub hold_ms: u32,
+    /// The messages. In a claim on a batch, positions in the batch stand in place of the ids.
+    pub receipts: Vec<Receipt>,
+}
+
+impl Desk {
+    pub(super) fn new(stamp: Arc<Stamp>) -> Self {
+        let (table, requests, changed) = Default::default();
+        Self { table, requests, changed, kept_bytes: u64::MAX.into(), stamp }
+    }
+
+    /// Returns the present time.
+    pub fn now(&self) -> Moment {
+        Moment { log_ms: self.stamp.now_us() / 1000, steady_ms: self.stamp.steady_ms() }
+    }
+
+    /// Locks the table. Its timers may be overdue.
+    pub fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock()
+    }
+
+    /// Locks the table and brings its timers up to the present time, which is returned too.
+    pub fn table_now(&self) -> (MutexGuard<'_, Table>, Moment) {
+        let (mut table, now) = (self.table.lock(), self.now());
+        table.advance(now);
+        (table, now)
+    }
+
+    /// Sets how many bytes retention lets the partition keep.
+    pub fn set_kept_bytes(&self, bytes: u64) {
+        self.kept_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns how many more bytes a queue accepts.
+    ///
+    /// # Errors
+    /// When it accepts none.
+    pub fn room(&self, queue: &str) -> Result<u64, StoreError> {
+        let kept_bytes = self.kept_bytes.load(Ordering::Relaxed);
+        self.table().room(queue, kept_bytes, self.now()).map_err(StoreError::Busy)
+    }
+
+    /// Applies the records of a committed batch. The lock is held throughout, so that no other worker can be offered a
+    /// message whose `take` is in the same batch.
+    pub(super) fn apply(&self, base: Offset, body: &Body) {
+        let (mut table, now) = (self.table(), self.now());
+        for (offset, record) in (base.0..).zip(body.records().map_while(Result::ok)) {
+            table.apply(offset, &record, now);
+        }
+        drop(table);
+        self.changed.notify_one();
+    }
+
+    /// Gives messages of a batch to waiting workers. Returns the batch with a `take` for each of them at its end, or
+    /// `None` if no worker gets a message. No earlier message of a queue may be on its way into the log.
+    pub(super) fn claim(&self, body: &Body) -> Option<(Body, Vec<Claim>)> {
+        if body.bytes.len() > CLAIMED_BYTES_MAX || self.requests.lock().waiters.is_empty() {
+            return None;
+        }
+        let claims = self.choose(body);
+        if claims.is_empty() {
+            return None;
+        }
+        let mut longer = BodyBuilder::new();
+        longer.reserve(body.bytes.len());
+        body.records().map_while(Result::ok).for_each(|record| longer.push(&record));
+        for (time_us, claim) in (body.last_time_us + 1..).zip(&claims) {
+            let position = u64::from(longer.records());
+            let before = claim.receipts.iter().map(|r| Ids(position - r.id, r.count)).collect();
+            let by = claim.waiter.by.clone();
+            let fact = Fact::TakeNew { before, hold_ms: claim.hold_ms, by }.encode();
+            let topic = Topic::State.of(&claim.queue);
+            longer.push(&Record { time_us, ..Record::new(&topic, b"", &fact) });
+        }
+        Some((longer.finish(), claims))
+    }
+
+    fn choose(&self, body: &Body) -> Vec<Claim> {
+        let records = body.records().map_while(Result::ok);
+        let mut names: Vec<_> = records.filter_map(|r| Some(Topic::read(r.topic)?.0)).collect();
+        names.sort_unstable();
+        names.dedup();
+        let ((table, _), mut claims) = (self.table_now(), Vec::new());
+        let mut requests = self.requests.lock();
+        for name in names {
+            let Some(waiters) = requests.waiters.get_mut(name) else { continue };
+            let Ok(queue) = name.parse() else { continue };
+            let max = waiters.iter().map(|waiter| u64::from(waiter.wanted.max)).sum();
+            let mut arrivals = Arrivals::new(&table, &queue, body, max);
+            while !arrivals.is_empty()
+                && claims.len() < CLAIMS_MAX
+                && let Some(waiter) = waiters.pop_front()
+            {
+                if !waiter.answer.is_closed() {
+                    let picked = arrivals.pick(waiter.wanted.max).into_iter();
+                    let receipts = picked.map(|Ids(id, count)| Receipt { id, count, attempt: 1 });
+                    claims.push(Claim::new(&table, queue.clone(), waiter, receipts.collect()));
+                }
+            }
+        }
+        claims
+    }
+
+    /// Answers a worker whose `take` is committed. `base` is added to the ids of the claim. The worker gets only the
+    /// messages that the `take` has reached: another fact may have come before it.
+    pub fn grant(&self, claim: Claim, base: Offset) {
+        let Claim { queue, waiter, hold_ms, mut receipts } = claim;
+        receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
+        let pieces = self.table().get(queue.as_str()).map(|queue| queue.held(&receipts));
+        let grant = Grant { pieces: pieces.unwrap_or_default(), hold_ms };
+        if waiter.answer.send(Ok(grant)).is_err() {
+            self.give_back(queue, receipts, "the worker left before it got the message");
+        }
+    }
+
+    /// Returns messages that have not reached their worker.
+    pub fn give_back(&self, queue: QueueName, messages: Vec<Receipt>, reason: &str) {
+        let fact = Fact::Back { messages, delay_ms: 0, reason: reason.to_owned() };
+        // Nobody waits for the result. If the fact is not written, the visibility timeout returns the messages.
+        drop(self.submit(queue, Work::Fact(fact)));
+    }
+
+    /// Passes a job to the dispatcher.
+    pub fn submit(
+        &self,
+        queue: QueueName,
+        work: Work,
+    ) -> oneshot::Receiver<Result<Written, StoreError>> {
+        let (answer, result) = oneshot::channel();
+        self.requests.lock().jobs.push_back(Job { queue, work, answer });
+        self.changed.notify_one();
+        result
+    }
+}
+
+impl Claim {
+    /// Creates the claim of a worker on these messages.
+    pub fn new(table: &Table, queue: QueueName, waiter: Waiter, receipts: Vec<Receipt>) -> Self {
+        let of_queue = table.get(queue.as_str()).map(|queue| queue.settings().hold_ms);
+        let hold_ms = waiter.wanted.hold_ms.or(of_queue);
+        let hold_ms = hold_ms.unwrap_or_else(|| Settings::default().hold_ms);
+        Self { queue, waiter, hold_ms, receipts }
+    }
+}

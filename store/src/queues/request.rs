@@ -1,0 +1,91 @@
+//! The requests that only the leader of a partition can answer, and their form between brokers.
+//!
+//! A request is JSON. An answer is a checksum, JSON, and the records of the messages that a worker receives.
+
+use std::io;
+use std::time::Duration;
+
+use aklight_common::queue::QueueName;
+use aklight_queue::Fact;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::tasks::Tasks;
+use crate::error::StoreError;
+use crate::message::{checked, get_body, get_bytes, open, put_body, put_bytes, seal};
+use crate::partition::desk::{Wanted, Written};
+
+/// A request to the leader. Each may be repeated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Hands out messages to the worker `by`.
+    Receive { queue: QueueName, wanted: Wanted, by: String },
+    /// Writes a fact.
+    Write { queue: QueueName, fact: Fact },
+    /// Moves some of the messages before the id `below` that no worker holds.
+    Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
+    /// Writes some of the unfinished messages again whose records are before the offset `below`.
+    Carry { below: u64 },
+}
+
+/// The answer of the leader. A request fills one of the two fields.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Answer {
+    pub written: Written,
+    pub tasks: Tasks,
+}
+
+/// The errors that another broker must tell apart.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Refusal {
+    Busy(String),
+    Unavailable(String),
+    Unknown(String),
+    Broken(String),
+}
+
+impl Request {
+    /// Returns how long the leader may wait for messages.
+    pub(super) fn wait(&self) -> Duration {
+        match self {
+            Self::Receive { wanted, .. } => Duration::from_millis(wanted.wait_ms.into()),
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+pub(super) fn encode_answer(answer: Result<Answer, StoreError>) -> Bytes {
+    let answer = answer.map_err(|error| match error {
+        StoreError::Busy(text) => Refusal::Busy(text),
+        StoreError::Unavailable(text) => Refusal::Unavailable(text),
+        StoreError::Unknown(text) => Refusal::Unknown(text),
+        other => Refusal::Broken(other.to_string()),
+    });
+    // Encoding fails only for maps whose keys are not text, and an answer has none.
+    let head = serde_json::to_vec(&answer).unwrap_or_default();
+    let body = answer.map(|answer| answer.tasks.body).unwrap_or_default();
+    let mut out = checked(64 + head.len() + body.bytes.len());
+    put_bytes(&mut out, &head);
+    put_body(&mut out, &body);
+    seal(out)
+}
+
+pub(super) fn decode_answer(message: Bytes) -> Result<Answer, StoreError> {
+    let decode = || -> io::Result<Result<Answer, Refusal>> {
+        let mut message = open(message)?;
+        let mut answer: Result<Answer, _> = serde_json::from_slice(&get_bytes(&mut message)?)?;
+        if let Ok(answer) = &mut answer {
+            answer.tasks.body = get_body(&mut message)?;
+        }
+        Ok(answer)
+    };
+    let answer = decode().map_err(|error| StoreError::Unknown(error.to_string()))?;
+    answer.map_err(|refusal| match refusal {
+        Refusal::Busy(text) => StoreError::Busy(text),
+        Refusal::Unavailable(text) => StoreError::Unavailable(text),
+        Refusal::Unknown(text) => StoreError::Unknown(text),
+        Refusal::Broken(text) => StoreError::Broken(text),
+    })
+}
