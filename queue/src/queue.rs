@@ -136,10 +136,10 @@ impl Queue {
         let mut each = Each {
             sent_s: time_ms / 1000,
             group: group_of(record.key),
-            due_ms: due(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms)),
             expires_ms: options.ttl_ms.map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
             ..Each::default()
         };
+        each.delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         each.start_timer(now);
         self.head.sent += 1;
         self.runs.put(id, Run { at: id, count: 1, bytes: size(record), each });
@@ -182,7 +182,8 @@ impl Queue {
                 for back in messages {
                     self.change(back.ids(), holds(back), now, |this, ids, each| {
                         this.histories.add(ids, back.attempt, time_ms, reason);
-                        (each.state, each.due_ms) = (State::Waiting, due(time_ms, delay_ms));
+                        each.state = State::Waiting;
+                        each.delay(time_ms, delay_ms);
                     });
                 }
             }
@@ -220,8 +221,8 @@ impl Queue {
             if each.attempts == 0 {
                 each.first_taken_ms = time_ms;
             }
-            (each.state, each.attempts, each.due_ms) =
-                (State::InHand { hold_ms }, taken.attempt, 0);
+            (each.state, each.attempts) = (State::InHand { hold_ms }, taken.attempt);
+            each.delay(time_ms, 0);
         });
     }
 
@@ -380,8 +381,4 @@ impl Queue {
 /// Returns a test for messages that are in hand in the attempt of this receipt.
 fn holds(receipt: Receipt) -> impl Fn(&Each) -> bool {
     move |each| each.is_in_hand() && each.attempts == receipt.attempt
-}
-
-fn due(time_ms: u64, delay_ms: u32) -> u64 {
-    if delay_ms == 0 { 0 } else { time_ms + u64::from(delay_ms) }
 }

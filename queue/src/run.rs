@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use aklight_common::queue::{DELAY_MS_MAX, QueueName};
+use aklight_common::queue::QueueName;
 use serde::{Deserialize, Serialize};
 
 /// A run grows only while it has fewer bytes than this. A part of a run is assumed to have messages of the average
@@ -48,6 +48,8 @@ pub(crate) struct Each {
     pub group: u64,
     /// The log time before which they are not handed out, or 0.
     pub due_ms: u64,
+    /// The length of the delay that ends at `due_ms`.
+    pub delay_ms: u32,
     /// The log time at which their own time to live ends, or 0.
     pub expires_ms: u64,
     /// The log time of their first attempt, or 0.
@@ -128,15 +130,21 @@ impl Run {
 }
 
 impl Each {
+    /// Sets a delay that begins at the log time `time_ms`. A delay of 0 removes it.
+    pub fn delay(&mut self, time_ms: u64, delay_ms: u32) {
+        self.due_ms = if delay_ms == 0 { 0 } else { time_ms + u64::from(delay_ms) };
+        self.delay_ms = delay_ms;
+    }
+
     /// Starts the timer that the state needs.
     pub fn start_timer(&mut self, now: Moment) {
         self.turn = match self.state {
             State::Moving(_) => Turn::Moving,
             State::InHand { hold_ms } => Turn::HeldUntil(now.after(hold_ms.into())),
-            // The limit matters only if the record's time came from a wrong clock.
+            // The limit matters if the record's time came from a clock that was ahead of this one.
             State::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
                 0 => Turn::Ready,
-                ms => Turn::DelayedUntil(now.after(ms.min(DELAY_MS_MAX.into()))),
+                ms => Turn::DelayedUntil(now.after(ms.min(self.delay_ms.into()))),
             },
         };
     }

@@ -113,6 +113,18 @@ fn with(groups: &[&str]) -> World {
 }
 
 #[test]
+fn a_clock_that_was_ahead_does_not_make_a_delay_longer() {
+    let mut world = World { ms: 3_600_000, ..World::default() };
+    world.send("", &[("$delay", "50")]);
+    let saved = world.table.save().expect("saved");
+    world.ms = 0;
+    world.table = Table::restore(&saved, world.now()).expect("restored");
+    assert_eq!(world.take(1), "");
+    world.pass(51);
+    assert_eq!(world.take(1), "0.1");
+}
+
+#[test]
 fn a_batch_is_one_run_and_a_returned_message_keeps_its_place() {
     let mut world = with(&[""; 1000]);
     assert_eq!(world.queue().runs.by_id.len(), 1);
