@@ -3,6 +3,7 @@
 //! panic.
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
+use aklight_common::queue::{DELAY_MS_MAX, HOLD_MS_MAX, RECEIVE_MAX, Receipt, WAIT_MS_MAX};
 use aklight_common::record::{
     BodyBuilder, ExtrasBuf, Once, Record, Records, Stored, StoredRecords,
 };
@@ -33,8 +34,8 @@ struct Parts {
     extras: ExtrasBuf,
 }
 
-const COMMANDS: usize = 18;
-const REPLIES: usize = 13;
+const COMMANDS: usize = 22;
+const REPLIES: usize = 14;
 
 fn level() -> impl Strategy<Value = String> {
     "[a-zA-Z0-9$ ._é中-]{1,12}"
@@ -122,7 +123,14 @@ fn content(parts: &Parts) -> (&[u8], &[u8]) {
     (key, &parts.payload[..of(&parts.payload, extras.has_null_payload())])
 }
 
+/// Returns a valid receipt for `count` messages.
+fn receipt(id: u64, count: u32, attempt: u32) -> Receipt {
+    Receipt { id: id / 2, count: count.max(1), attempt: attempt.max(1) }
+}
+
 fn command(parts: &Parts) -> Command<'_> {
+    let (queue, small) = ("jobs.1", parts.partition);
+    let held = receipt(parts.a, parts.b as u32, small);
     let (topic, pattern, id) = (&*parts.topic, &*parts.pattern, &*parts.id);
     let (offset, partition) = (Offset(parts.a), PartitionId(parts.partition));
     let (key, payload, token) = ((&*parts.key).into(), (&*parts.payload).into(), &*parts.token);
@@ -155,6 +163,17 @@ fn command(parts: &Parts) -> Command<'_> {
             let with = Box::new(With { sequence, extras: parts.extras.clone() });
             Command::ProduceWith { with, topic, key: key.into(), payload: payload.into() }
         }
+        17 => {
+            let hold_ms = parts.flag.then_some(small % HOLD_MS_MAX);
+            let (max, wait_ms) = (1 + small % RECEIVE_MAX, small % WAIT_MS_MAX);
+            Command::Receive { queue, max, wait_ms, hold_ms }
+        }
+        18 => {
+            let more = parts.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
+            Command::Done { queue, receipts: more.chain([held]).collect() }
+        }
+        19 => Command::Return { queue, receipt: held, delay_ms: small % DELAY_MS_MAX, reason: key },
+        20 => Command::Hold { queue, receipt: held, hold_ms: small % HOLD_MS_MAX },
         _ => Command::Quit,
     }
 }
@@ -184,6 +203,12 @@ fn reply(parts: &Parts) -> Reply<'_> {
         9 => Reply::Pong(&parts.token),
         10 => Reply::Bye,
         11 => Reply::Time(parts.a),
+        12 => {
+            let (group, payload) = content(parts);
+            let (group, payload) = (group.into(), payload.into());
+            let receipt = receipt(parts.a, 1, parts.partition);
+            Reply::Task { queue: "jobs.1", receipt, group, payload, extras: parts.extras.clone() }
+        }
         _ => {
             let code = ErrorCode::ALL[parts.partition as usize % ErrorCode::ALL.len()];
             Reply::Err(WireError::new(code, &parts.text))

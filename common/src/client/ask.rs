@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// One connection to one broker.
 pub struct Client {
-    config: ClientConfig,
+    pub(super) config: ClientConfig,
     broker: String,
     stream: Stream,
     cutter: LineCutter,
@@ -320,7 +320,7 @@ impl Client {
     }
 
     /// Sends a command that has a one-line reply.
-    async fn question(
+    pub(super) async fn question(
         &mut self,
         command: &Command<'_>,
         expect: impl FnMut(&Reply<'_>) -> bool + Send,
@@ -350,7 +350,7 @@ impl Client {
 
     /// Sends a command whose reply consists of several lines and ends with END. The callback `line` is called for each
     /// line before END, and must return false if that line is not valid in a reply to this command.
-    async fn listing(
+    pub(super) async fn listing(
         &mut self,
         command: &Command<'_>,
         line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
@@ -369,11 +369,11 @@ impl Client {
                 Reply::Err(error) => Err(ClientError::Refused(error)),
                 reply => {
                     count += 1;
-                    let shown = format!("a {} in a listing", kind(&reply));
+                    let kind = kind(&reply);
                     if line(reply) {
                         return true;
                     }
-                    unexpected(shown)
+                    unexpected(format!("a {kind} in a listing"))
                 }
             };
             false

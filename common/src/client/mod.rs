@@ -5,7 +5,7 @@
 //! | [`blocking::ProducerLink`] | programs with a poll loop and no runtime: the producer | yes |
 //! | [`Producer`] | async programs that store records | yes |
 //! | [`Subscription`] | async programs that follow topics: the consumer, `aklight tail` | yes |
-//! | [`Client`] | one question, one answer: `aklight fetch`, `topics`, `cluster` | no |
+//! | [`Client`] | one question, one answer: `aklight fetch`, `topics`, `cluster`, and workers of queues | no |
 //!
 //! Both producers use the same state machine without sockets (`pipeline`). All forms that reconnect by themselves use
 //! the same rule (`dialer`, [`Backoff`]) for which broker is tried next and when. [`Client`] uses the first broker of
@@ -31,6 +31,7 @@ mod login;
 mod names;
 mod pipeline;
 mod producer;
+mod queue;
 mod since;
 mod socket;
 mod stream;
@@ -46,6 +47,7 @@ pub use dial::can_connect;
 pub use error::ClientError;
 pub use login::{Credentials, Login, LoginArgs, LoginError};
 pub use producer::{Producer, Receipt};
+pub use queue::OwnedTask;
 pub use subscription::{Subscription, SubscriptionEvent};
 pub use tls::Trust;
 pub use values::{

@@ -34,9 +34,10 @@ use bytes::{Bytes, BytesMut};
 use super::config::{ClientConfig, Greeting, prefixed};
 use super::login::LoginError;
 use crate::limits::SEQUENCE_WINDOW;
+use crate::record::Extras;
 use crate::topic::check_topic;
 use crate::wire::command::check_client_id;
-use crate::wire::{Command, ErrorCode, Line, LineCutter, ProducerMode, Reply, WireError};
+use crate::wire::{Command, ErrorCode, Line, LineCutter, ProducerMode, Reply, WireError, With};
 use crate::{Offset, PartitionId};
 
 /// The maximum total size of the unanswered records, in bytes. Their number is limited too
@@ -166,6 +167,17 @@ impl Pipeline {
         key: &[u8],
         payload: &[u8],
     ) -> Result<(), WindowFull> {
+        self.add(sequence, topic, (key, payload), Extras::NONE)
+    }
+
+    /// Adds a record that may have headers, under a sequence number that the caller chooses.
+    pub(crate) fn add(
+        &mut self,
+        sequence: u64,
+        topic: &str,
+        (key, payload): (&[u8], &[u8]),
+        extras: Extras<'_>,
+    ) -> Result<(), WindowFull> {
         if self.records.contains_key(&sequence) {
             // A record with this sequence number is already waiting for its answer. It is not added again, so the
             // caller gets only one answer.
@@ -177,7 +189,13 @@ impl Pipeline {
         }
         let mut line = Vec::with_capacity(topic.len() + key.len() + payload.len() + 48);
         let (key, payload) = (key.into(), payload.into());
-        Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut line);
+        let (command, pipes_before_topic) = if extras.is_none() {
+            (Command::ProduceOnce { sequence, topic, key, payload }, 2)
+        } else {
+            let with = Box::new(With { sequence: Some(sequence), extras: extras.to_buf() });
+            (Command::ProduceWith { with, topic, key, payload }, 3)
+        };
+        command.encode(&mut line);
         if line.len() - 1 > self.config.line_bytes_max {
             let text = format!(
                 "a line has at most {} bytes and this record would need {}: send less at once",
@@ -190,7 +208,8 @@ impl Pipeline {
         if !self.has_room(sequence, line.len()) {
             return Err(WindowFull);
         }
-        let topic_start = "PRODUCE_ONCE|".len() + sequence.to_string().len() + 1;
+        let topic_start =
+            memchr::memchr_iter(b'|', &line).nth(pipes_before_topic - 1).map_or(0, |at| at + 1);
         let topic = topic_start..topic_start + topic.len();
         self.bytes += line.len();
         self.records.insert(sequence, Unanswered { line: line.into(), topic });

@@ -29,6 +29,7 @@ use super::pipeline::{Pipeline, Settled};
 use super::stream::Stream;
 use super::values::Stored;
 use crate::clock::SharedClock;
+use crate::record::Extras;
 use crate::wire::{ErrorCode, WireError};
 
 /// The buffer space that is reserved for each read from the socket, in bytes. Replies are short.
@@ -120,9 +121,20 @@ impl Producer {
     /// Adds a record, and waits only if too many records are unanswered. Use the receipt to wait for the answer.
     /// Records are sent in the order of these calls.
     pub async fn enqueue(&self, topic: &str, key: &[u8], payload: &[u8]) -> Receipt {
+        self.enqueue_with(Extras::NONE, topic, key, payload).await
+    }
+
+    /// Like [`Self::enqueue`], for a record that has headers, or a null key or payload.
+    pub async fn enqueue_with(
+        &self,
+        extras: Extras<'_>,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Receipt {
         let _turn = self.gate.lock().await;
         loop {
-            if let Some(receipt) = self.try_enqueue(topic, key, payload) {
+            if let Some(receipt) = self.try_enqueue(extras, topic, key, payload) {
                 return receipt;
             }
             // `room` signals that another record may fit. The lock `gate` lets only one caller wait here at a time, so
@@ -131,12 +143,19 @@ impl Producer {
         }
     }
 
-    fn try_enqueue(&self, topic: &str, key: &[u8], payload: &[u8]) -> Option<Receipt> {
+    fn try_enqueue(
+        &self,
+        extras: Extras<'_>,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Option<Receipt> {
         let mut state = self.shared.state.lock();
-        let sequence = state.pipeline.send(topic, key, payload).ok()?;
+        let sequence = state.pipeline.next_sequence();
+        state.pipeline.add(sequence, topic, (key, payload), extras).ok()?;
         let (sender, answer) = oneshot::channel();
         state.waiting.insert(sequence, sender);
-        // `pipeline.send` may have refused the record at once, without sending it to a broker. `hand_out` then passes
+        // `pipeline.add` may have refused the record at once, without sending it to a broker. `hand_out` then passes
         // that refusal to the caller's `Receipt`.
         state.hand_out();
         drop(state);

@@ -1,13 +1,19 @@
 //! The commands that a client sends, one per line.
+//!
+//! This file decodes them, `queues` decodes the commands for workers, and `encode` writes all of them.
+
+mod encode;
+mod queues;
 
 use std::borrow::Cow;
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{escaped, fields, nullable, number, printable};
+use super::field::{exactly, last_takes_rest, number, printable, wrong_fields};
 use super::headers::{self, NULL};
 use crate::limits::{CLIENT_ID_BYTES_MAX, FETCH_RECORDS_DEFAULT};
 use crate::pattern::check_pattern;
+use crate::queue::Receipt;
 use crate::record::ExtrasBuf;
 use crate::topic::check_topic;
 use crate::{Offset, PartitionId};
@@ -134,6 +140,44 @@ pub enum Command<'a> {
         /// The pattern of the topics.
         pattern: &'a str,
     },
+    /// Asks for messages of a queue.
+    Receive {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The maximum number of messages.
+        max: u32,
+        /// How long to wait for the first message, in milliseconds.
+        wait_ms: u32,
+        /// The visibility timeout in milliseconds; `None` for that of the queue.
+        hold_ms: Option<u32>,
+    },
+    /// Finishes messages of a queue.
+    Done {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipts, at least one.
+        receipts: Vec<Receipt>,
+    },
+    /// Ends an attempt as failed, so that the message is handed out again.
+    Return {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipt of the attempt.
+        receipt: Receipt,
+        /// The milliseconds before the next attempt.
+        delay_ms: u32,
+        /// Why the attempt failed.
+        reason: Cow<'a, [u8]>,
+    },
+    /// Sets the visibility timeout of a message that the worker holds.
+    Hold {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipt of the attempt.
+        receipt: Receipt,
+        /// The new timeout, in milliseconds from now.
+        hold_ms: u32,
+    },
     /// Asks for brokers, partitions and leaders.
     Cluster,
     /// Asks for a reply after all earlier commands are done.
@@ -195,6 +239,10 @@ impl<'a> Command<'a> {
                 })
             }
             b"FETCH" => decode_fetch(rest),
+            b"RECEIVE" => queues::decode_receive(rest),
+            b"DONE" => queues::decode_done(rest),
+            b"RETURN" => queues::decode_return(rest),
+            b"HOLD" => queues::decode_hold(rest),
             b"SUBSCRIBE" => {
                 let [pattern] = exactly(rest, "SUBSCRIBE|pattern")?;
                 Ok(Self::Subscribe { pattern: pattern_field(pattern)? })
@@ -217,18 +265,7 @@ impl<'a> Command<'a> {
             b"QUIT" => exactly(rest, "QUIT").map(|[]| Self::Quit),
             b"AUTH" => exactly(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
-            b"REGISTER_CONSUMER" => {
-                let [id, persistent] = exactly(rest, "REGISTER_CONSUMER|id|persistent")?;
-                let persistent = match persistent {
-                    b"1" | b"true" | b"persistent" => true,
-                    b"0" | b"false" => false,
-                    _ => {
-                        return Err(ErrorCode::BadCommand
-                            .with("persistent must be 1, true or persistent, or else 0 or false"));
-                    }
-                };
-                Ok(Self::RegisterConsumer { id: client_id(id)?, persistent })
-            }
+            b"REGISTER_CONSUMER" => decode_register_consumer(rest),
             b"FORGET_CONSUMER" => {
                 let [id] = exactly(rest, "FORGET_CONSUMER|id")?;
                 Ok(Self::ForgetConsumer { id: client_id(id)? })
@@ -238,66 +275,6 @@ impl<'a> Command<'a> {
                 printable(name)
             ))),
         }
-    }
-
-    /// Appends the command as a line, newline included.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Auth { token } => fields(out, &[b"AUTH", token]),
-            Self::RegisterProducer { id, mode } => {
-                fields(out, &[b"REGISTER_PRODUCER", id.as_bytes()]);
-                if *mode == ProducerMode::Cumulative {
-                    out.extend_from_slice(b"|cumulative");
-                }
-            }
-            Self::RegisterConsumer { id, persistent } => {
-                let persistent: &[u8] = if *persistent { b"1" } else { b"0" };
-                fields(out, &[b"REGISTER_CONSUMER", id.as_bytes(), persistent]);
-            }
-            Self::ForgetConsumer { id } => fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
-            Self::Produce { topic, key, payload } => {
-                fields(out, &[b"PRODUCE", topic.as_bytes()]);
-                escaped(out, key);
-                escaped(out, payload);
-            }
-            Self::ProduceOnce { sequence, topic, key, payload } => {
-                fields(out, &[b"PRODUCE_ONCE", sequence.to_string().as_bytes(), topic.as_bytes()]);
-                escaped(out, key);
-                escaped(out, payload);
-            }
-            Self::ProduceWith { with, topic, key, payload } => {
-                let extras = with.extras.get();
-                match with.sequence {
-                    None => out.extend_from_slice(b"PRODUCE_WITH|"),
-                    Some(sequence) => {
-                        out.extend_from_slice(format!("PRODUCE_ONCE_WITH|{sequence}|").as_bytes());
-                    }
-                }
-                headers::put(out, extras);
-                out.push(b'|');
-                out.extend_from_slice(topic.as_bytes());
-                nullable(out, key, extras.has_null_key());
-                nullable(out, payload, extras.has_null_payload());
-            }
-            Self::Headers => out.extend_from_slice(b"HEADERS"),
-            Self::Subscribe { pattern } => fields(out, &[b"SUBSCRIBE", pattern.as_bytes()]),
-            Self::Unsubscribe { pattern } => fields(out, &[b"UNSUBSCRIBE", pattern.as_bytes()]),
-            Self::Fetch { pattern, offset, partition, max, wait_ms } => {
-                let partition = partition.map_or_else(|| "*".to_owned(), |p| p.to_string());
-                let rest = format!("FETCH|{pattern}|{offset}|{partition}|{max}|{wait_ms}");
-                out.extend_from_slice(rest.as_bytes());
-            }
-            Self::Ack { topic, offset, partition } => {
-                out.extend_from_slice(format!("ACK|{topic}|{offset}|{partition}").as_bytes());
-            }
-            Self::Last { pattern } => fields(out, &[b"LAST", pattern.as_bytes()]),
-            Self::Topics { pattern } => fields(out, &[b"TOPICS", pattern.as_bytes()]),
-            Self::Cluster => out.extend_from_slice(b"CLUSTER"),
-            Self::Ping { token } => fields(out, &[b"PING", token]),
-            Self::Time => out.extend_from_slice(b"TIME"),
-            Self::Quit => out.extend_from_slice(b"QUIT"),
-        }
-        out.push(b'\n');
     }
 }
 
@@ -333,6 +310,19 @@ fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
     Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::Cumulative })
 }
 
+fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [id, persistent] = exactly(rest, "REGISTER_CONSUMER|id|persistent")?;
+    let persistent = match persistent {
+        b"1" | b"true" | b"persistent" => true,
+        b"0" | b"false" => false,
+        _ => {
+            let text = "persistent must be 1, true or persistent, or else 0 or false";
+            return Err(ErrorCode::BadCommand.with(text));
+        }
+    };
+    Ok(Command::RegisterConsumer { id: client_id(id)?, persistent })
+}
+
 fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SHAPE: &str = "FETCH|pattern|offset or FETCH|pattern|offset|partition|max|wait_ms";
     if let Ok([pattern, offset]) = exactly(rest, SHAPE) {
@@ -354,44 +344,7 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     })
 }
 
-/// Splits a line into exactly N fields.
-fn exactly<'a, const N: usize>(
-    rest: Option<&'a [u8]>,
-    shape: &str,
-) -> Result<[&'a [u8]; N], WireError> {
-    let mut cut = [&b""[..]; N];
-    let mut given = rest.into_iter().flat_map(|rest| rest.split(|b| *b == b'|'));
-    for field in &mut cut {
-        *field = given.next().ok_or_else(|| wrong_fields(shape))?;
-    }
-    if given.next().is_some() {
-        return Err(wrong_fields(shape));
-    }
-    Ok(cut)
-}
-
 const PRODUCE_SHAPE: &str = "PRODUCE|topic|key|payload";
-
-/// Splits a line into N fields, of which the last may contain the separator `|`.
-#[inline]
-fn last_takes_rest<'a, const N: usize>(
-    rest: Option<&'a [u8]>,
-    shape: &str,
-) -> Result<[&'a [u8]; N], WireError> {
-    let mut cut = [&b""[..]; N];
-    let mut rest = rest.ok_or_else(|| wrong_fields(shape))?;
-    for field in &mut cut[..N - 1] {
-        let end = memchr::memchr(b'|', rest).ok_or_else(|| wrong_fields(shape))?;
-        *field = &rest[..end];
-        rest = &rest[end + 1..];
-    }
-    cut[N - 1] = rest;
-    Ok(cut)
-}
-
-fn wrong_fields(shape: &str) -> WireError {
-    ErrorCode::BadCommand.with(&format!("wrong number of fields: the command is {shape}"))
-}
 
 type RecordFields<'a> = (&'a str, Cow<'a, [u8]>, Cow<'a, [u8]>);
 
@@ -487,6 +440,11 @@ mod tests {
             "CLUSTER|",
             "ACK|t|1",
             "PRODUCE_ONCE|1|t|k",
+            "RECEIVE",
+            "RECEIVE|q|1|0|0|0",
+            "DONE|q",
+            "RETURN|q",
+            "HOLD|q|1.1",
         ] {
             refuse(line, ErrorCode::BadCommand);
         }
@@ -507,6 +465,12 @@ mod tests {
         refuse("FETCH|#|0|99999999999|1|0", ErrorCode::BadNumber);
         refuse("PRODUCE_ONCE|one|t|k|p", ErrorCode::BadNumber);
         refuse("PRODUCE_ONCE|0|t|k|p", ErrorCode::BadSequence);
+        refuse("RECEIVE|a/b", ErrorCode::BadTopic);
+        refuse("RECEIVE|q|0", ErrorCode::BadNumber);
+        refuse("RECEIVE|q|1|300001", ErrorCode::BadNumber);
+        refuse("DONE|q|1.1,", ErrorCode::BadNumber);
+        refuse(&format!("DONE|q|{}1.1", "1.1,".repeat(10_000)), ErrorCode::TooLarge);
+        refuse("RETURN|q|1.1|0|\\x", ErrorCode::BadEscape);
     }
 
     #[test]

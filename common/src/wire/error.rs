@@ -17,6 +17,7 @@ pub enum ErrorCode {
     Forbidden,
     BadSequence,
     OffsetOutOfRange,
+    StaleReceipt,
     Busy,
     Unavailable,
     Internal,
@@ -24,7 +25,7 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// Every code.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::BadCommand,
         Self::BadTopic,
         Self::BadPattern,
@@ -36,6 +37,7 @@ impl ErrorCode {
         Self::Forbidden,
         Self::BadSequence,
         Self::OffsetOutOfRange,
+        Self::StaleReceipt,
         Self::Busy,
         Self::Unavailable,
         Self::Internal,
@@ -56,6 +58,7 @@ impl ErrorCode {
             Self::Forbidden => "forbidden",
             Self::BadSequence => "bad_sequence",
             Self::OffsetOutOfRange => "offset_out_of_range",
+            Self::StaleReceipt => "stale_receipt",
             Self::Busy => "busy",
             Self::Unavailable => "unavailable",
             Self::Internal => "internal",

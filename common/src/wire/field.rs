@@ -72,3 +72,40 @@ pub(super) fn escaped(out: &mut Vec<u8>, field: &[u8]) {
     out.push(b'|');
     escape_into(field, out);
 }
+
+/// Splits a line into exactly N fields.
+pub(super) fn exactly<'a, const N: usize>(
+    rest: Option<&'a [u8]>,
+    shape: &str,
+) -> Result<[&'a [u8]; N], WireError> {
+    let mut cut = [&b""[..]; N];
+    let mut given = rest.into_iter().flat_map(|rest| rest.split(|b| *b == b'|'));
+    for field in &mut cut {
+        *field = given.next().ok_or_else(|| wrong_fields(shape))?;
+    }
+    if given.next().is_some() {
+        return Err(wrong_fields(shape));
+    }
+    Ok(cut)
+}
+
+/// Splits a line into N fields, of which the last may contain the separator `|`.
+#[inline]
+pub(super) fn last_takes_rest<'a, const N: usize>(
+    rest: Option<&'a [u8]>,
+    shape: &str,
+) -> Result<[&'a [u8]; N], WireError> {
+    let mut cut = [&b""[..]; N];
+    let mut rest = rest.ok_or_else(|| wrong_fields(shape))?;
+    for field in &mut cut[..N - 1] {
+        let end = memchr::memchr(b'|', rest).ok_or_else(|| wrong_fields(shape))?;
+        *field = &rest[..end];
+        rest = &rest[end + 1..];
+    }
+    cut[N - 1] = rest;
+    Ok(cut)
+}
+
+pub(super) fn wrong_fields(shape: &str) -> WireError {
+    ErrorCode::BadCommand.with(&format!("wrong number of fields: the command is {shape}"))
+}

@@ -19,4 +19,4 @@ pub use command::{Command, ProducerMode, With};
 pub use error::{ErrorCode, WireError};
 pub use line::{Line, LineCutter, Lines};
 pub use lines::{AckLines, MessageLines};
-pub use reply::Reply;
+pub use reply::{Reply, put_task};

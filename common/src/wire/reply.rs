@@ -6,6 +6,7 @@ use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
 use super::field::{digits, fields, nullable, number};
 use super::headers::{self, NULL};
+use crate::queue::{QueueName, Receipt};
 use crate::record::{Extras, ExtrasBuf};
 use crate::topic::check_topic;
 use crate::{BrokerId, Offset, PartitionId};
@@ -41,6 +42,19 @@ pub enum Reply<'a> {
         /// The payload of the record, unescaped.
         payload: Cow<'a, [u8]>,
         /// The headers, and whether the key or the payload is null. Sent only to clients that asked for them.
+        extras: ExtrasBuf,
+    },
+    /// A line of the reply to RECEIVE: a message of a queue.
+    Task {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipt, which holds the id of this one message and the number of the attempt.
+        receipt: Receipt,
+        /// The group of the message, unescaped; empty if it has none.
+        group: Cow<'a, [u8]>,
+        /// The payload, unescaped.
+        payload: Cow<'a, [u8]>,
+        /// The headers, and whether the group or the payload is null. Sent only to clients that asked for them.
         extras: ExtrasBuf,
     },
     /// The end of a listing.
@@ -111,6 +125,9 @@ impl<'a> Reply<'a> {
                 put_number(out, u64::from(partition.0));
                 put_content(out, key, payload, extras.get());
             }
+            Self::Task { queue, receipt, group, payload, extras } => {
+                return put_task(out, queue, *receipt, (group, payload), extras.get());
+            }
             Self::End { count, next } => {
                 out.extend_from_slice(b"END");
                 put_number(out, *count);
@@ -180,6 +197,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             let (key, payload) = (value(key)?, value(payload)?);
             Reply::Message { topic, offset, partition, key, payload, extras }
         }
+        b"TASK" => decode_task(&mut parts)?,
         b"OK" => match parts.next() {
             None => Reply::Ok,
             Some(positions) => Reply::OkPositions(read_positions(positions)?),
@@ -222,6 +240,39 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         _ => return None,
     };
     parts.next().is_none().then_some(reply)
+}
+
+fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'a>> {
+    let queue = QueueName::check(parts.next()?).ok()?;
+    let receipt: Receipt = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    if receipt.count != 1 || whole(parts.next()?)? != u64::from(receipt.attempt) {
+        return None;
+    }
+    let (group, payload) = (parts.next()?, parts.next()?);
+    let mut extras = headers::read(parts.next().unwrap_or_default()).ok()?;
+    extras.set_nulls(group == NULL, payload == NULL);
+    let value = |field| if field == NULL { Some(Cow::default()) } else { unescape(field).ok() };
+    Some(Reply::Task { queue, receipt, group: value(group)?, payload: value(payload)?, extras })
+}
+
+/// Appends the TASK line of one message, newline included. Unlike [`Reply::Task`], it needs no copy of the headers.
+pub fn put_task(
+    out: &mut Vec<u8>,
+    queue: &str,
+    receipt: Receipt,
+    (group, payload): (&[u8], &[u8]),
+    extras: Extras<'_>,
+) {
+    out.extend_from_slice(b"TASK|");
+    out.extend_from_slice(queue.as_bytes());
+    put_number(out, receipt.id);
+    let (attempt, first) = digits(receipt.attempt.into());
+    for separator in *b".|" {
+        out.push(separator);
+        out.extend_from_slice(&attempt[first..]);
+    }
+    put_content(out, group, payload, extras);
+    out.push(b'\n');
 }
 
 /// Appends a record's key, payload and headers.
