@@ -17,7 +17,7 @@ use support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
 use tempfile::TempDir;
 
 /// A line for each command but `AUTH` and `QUIT`, and the answer to a key without any right.
-const COMMANDS: [(&str, &str); 17] = [
+const COMMANDS: [(&str, &str); 21] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -34,6 +34,10 @@ const COMMANDS: [(&str, &str); 17] = [
     ("TOPICS|#", "ERR|forbidden"),
     ("PING|1", "PONG"),
     ("TIME", "TIME"),
+    ("RECEIVE|q", "ERR|forbidden"),
+    ("DONE|q|0.1", "ERR|forbidden"),
+    ("RETURN|q|0.1", "ERR|forbidden"),
+    ("HOLD|q|0.1|1", "ERR|forbidden"),
     ("CLUSTER", "BROKER"),
 ];
 
@@ -56,6 +60,10 @@ fn number(command: &Command<'_>) -> Option<usize> {
         Command::Topics { .. } => 13,
         Command::Ping { .. } => 14,
         Command::Time => 15,
+        Command::Receive { .. } => 16,
+        Command::Done { .. } => 17,
+        Command::Return { .. } => 18,
+        Command::Hold { .. } => 19,
         Command::Cluster => COMMANDS.len() - 1,
     })
 }
@@ -264,6 +272,29 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     owner.ask(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
     nc.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
     nc.refused("ACK|shop/a|0|0", "forbidden");
+}
+
+#[test]
+fn a_key_sends_to_and_works_on_its_own_queues_only() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let [mut sender, mut worker] =
+        [("s", "write $queue/jobs"), ("w", "work jobs")].map(|(id, right)| {
+            logged_in(
+                broker.address,
+                &owner.add_key(&broker, &json!({ "id": id, "rights": [right] })),
+            )
+        });
+    // A refusal for one queue does not hold for the next line.
+    sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
+    sender.expect("ACK|$queue/jobs|0|0");
+    sender.refused("RECEIVE|jobs", "forbidden");
+    for line in ["PRODUCE|$queue/jobs||b", "RECEIVE|other", "FETCH|$queue/jobs|0"] {
+        worker.refused(line, "forbidden");
+    }
+    assert_eq!(worker.listing("RECEIVE|jobs"), ["TASK|jobs|0.1|1||a", "END|1"]);
+    sender.refused("DONE|jobs|0.1", "forbidden");
+    assert_eq!(worker.ask("DONE|jobs|0.1"), "OK");
 }
 
 #[test]

@@ -5,11 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use aklight_common::wire::{AckLines, Command, ErrorCode, ProducerMode, Reply, WireError};
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_store::reading::{Live, SUBSCRIPTIONS_MAX};
-use aklight_store::{
-    Access, BrokerState, Change, Consumer, Outcome, PartitionView, Placed, StoreError,
-};
+use aklight_store::{Access, Change, Consumer, Outcome, Placed, StoreError};
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +20,7 @@ use super::outbox::Outbox;
 use super::refusal;
 use super::run::{ProducedRun, RunText, Slot, too_old};
 use super::shared::Subscriber;
+use super::worker::Worker;
 use crate::places::Place;
 
 /// Sends the replies of one connection until the connection ends.
@@ -35,6 +34,7 @@ pub(super) struct Answers {
     consumer: Option<Consumer>,
     live: Live,
     due_lines: DueLines,
+    worker: Worker,
     // Set while the client has subscriptions.
     subscriber: Option<Subscriber>,
     // Whether the last command was a SUBSCRIBE.
@@ -64,6 +64,7 @@ impl Answers {
     pub(super) fn new(
         door: Arc<LineDoor>,
         store: Access,
+        worker: Worker,
         out: Outbox,
         place: Arc<Place>,
         ended: CancellationToken,
@@ -78,6 +79,7 @@ impl Answers {
             consumer: None,
             live: Live::default(),
             due_lines: DueLines::default(),
+            worker,
             subscriber: None,
             subscribing: false,
             acknowledged: 0,
@@ -87,7 +89,30 @@ impl Answers {
     }
 
     /// Processes the queued work until the queue is closed, or the client sends QUIT or disconnects.
-    pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Queued>) -> io::Result<()> {
+    pub(super) async fn run(mut self, queue: mpsc::Receiver<Queued>) -> io::Result<()> {
+        let answered = self.answer_all(queue).await;
+        // If the broker ends the connection, the worker may be alive and finish its messages through another one.
+        let is_kept = answered.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
+            || self.door.store.stopping().is_cancelled()
+            || self.place.lost().is_cancelled()
+            || self.store.caller().rights().is_err();
+        if self.worker.holds_messages() && !is_kept {
+            Box::pin(self.worker.leave()).await;
+        }
+        answered?;
+        if let Err(denial) = self.store.caller().rights() {
+            self.out.push(&Reply::Err(refusal::of_denial(&denial)));
+        } else if self.place.lost().is_cancelled() {
+            self.out.push(&Reply::Err(ErrorCode::Busy.with(
+                "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
+            )));
+        }
+        self.out.flush().await?;
+        self.out.close().await;
+        Ok(())
+    }
+
+    async fn answer_all(&mut self, mut queue: mpsc::Receiver<Queued>) -> io::Result<()> {
         let mut commits = self.store.commits();
         let mut behind = false;
         loop {
@@ -117,15 +142,6 @@ impl Answers {
             }
             self.out.flush_when_large().await?;
         }
-        if let Err(denial) = self.store.caller().rights() {
-            self.out.push(&Reply::Err(refusal::of_denial(&denial)));
-        } else if self.place.lost().is_cancelled() {
-            self.out.push(&Reply::Err(ErrorCode::Busy.with(
-                "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
-            )));
-        }
-        self.out.flush().await?;
-        self.out.close().await;
         Ok(())
     }
 
@@ -135,7 +151,11 @@ impl Answers {
         commits: &mut watch::Receiver<u64>,
         behind: bool,
     ) -> io::Result<Wake> {
-        match queue.try_recv() {
+        let queued = queue.try_recv();
+        if queued.is_err() && self.worker.has_gathered() {
+            self.finish().await;
+        }
+        match queued {
             Ok(queued) => return Ok(Wake::Work(queued)),
             Err(mpsc::error::TryRecvError::Disconnected) => return Ok(Wake::End),
             Err(mpsc::error::TryRecvError::Empty) if behind => return Ok(Wake::Push),
@@ -144,7 +164,7 @@ impl Answers {
         // There is nothing to do, so the client gets the buffered replies before this task sleeps.
         self.out.flush().await?;
         let subscribed = !self.live.is_empty();
-        self.place.serve(subscribed);
+        self.place.serve(subscribed || self.worker.holds_messages());
         let wake = tokio::select! {
             biased;
             queued = queue.recv() => queued.map_or(Wake::End, Wake::Work),
@@ -188,12 +208,24 @@ impl Answers {
 
     async fn carry_out(&mut self, work: Work) -> io::Result<Then> {
         self.subscribing = false;
+        if self.worker.has_gathered()
+            && !matches!(&work, Work::Done(queue, receipts) if self.worker.can_gather(queue, receipts))
+        {
+            self.finish().await;
+        }
         match work {
+            Work::Done(queue, receipts) => self.worker.gather(queue, &receipts),
             Work::Produced(run) => self.answer_run(run).await?,
             Work::Refused(error) => self.refuse(error),
             Work::Command(line) => return self.command(&line).await,
         }
         Ok(Then::GoOn)
+    }
+
+    /// Answers the DONEs that were gathered. The box keeps the task of every other client small.
+    async fn finish(&mut self) {
+        let refused = Box::pin(self.worker.finish(&mut self.out)).await;
+        self.door.store.stats().commands_refused.inc_by(refused);
     }
 
     fn refuse(&mut self, error: WireError) {
@@ -319,7 +351,10 @@ impl Answers {
             Command::Topics { pattern } => {
                 listing::topics(&self.store, &checked(pattern)?, &mut self.out).await?;
             }
-            Command::Cluster => self.cluster().await,
+            Command::Receive { .. } | Command::Return { .. } | Command::Hold { .. } => {
+                Box::pin(self.worker.answer(command, &mut self.out)).await?;
+            }
+            Command::Cluster => listing::cluster(&self.store, &mut self.out).await,
             Command::Ping { token } => {
                 self.store.acknowledged(self.acknowledged).await?;
                 self.out.push(&Reply::Pong(token));
@@ -339,6 +374,7 @@ impl Answers {
             Command::Produce { .. }
             | Command::ProduceOnce { .. }
             | Command::ProduceWith { .. }
+            | Command::Done { .. }
             | Command::Quit => {
                 return Err(ErrorCode::Internal.with("this command is not answered here").into());
             }
@@ -384,25 +420,6 @@ impl Answers {
             self.acknowledged = number;
         }
         Ok(())
-    }
-
-    async fn cluster(&mut self) {
-        let partitions = self.store.partitions_led().await;
-        let mut brokers = self.store.cluster().brokers;
-        // Brokers without an address are left out. They are expected members that have not reported their
-        // status yet.
-        brokers.retain(|broker| !broker.address.is_empty());
-        for broker in &brokers {
-            let state = if broker.state == BrokerState::Alive { "alive" } else { "dead" };
-            let (id, address) = (BrokerId(broker.id), &broker.address[..]);
-            self.out.push(&Reply::Broker { id, address, state });
-        }
-        for PartitionView { id, leader, start, end, .. } in &partitions {
-            let (id, leader, start, end) = (*id, *leader, *start, *end);
-            self.out.push(&Reply::Partition { id, leader, start, end });
-        }
-        let count = (brokers.len() + partitions.len()) as u64;
-        self.out.push(&Reply::End { count, next: None });
     }
 }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::queue::{QueueName, Receipt, TOPIC_PREFIX};
 use aklight_common::wire::{Command, ErrorCode, Line, LineCutter, WireError};
 use aklight_store::{Access, PERMIT_BYTES, StoreError, permits};
 use bytes::{Bytes, BytesMut};
@@ -41,6 +42,8 @@ pub type Reading = Box<dyn AsyncRead + Send + Sync + Unpin>;
 pub(super) enum Work {
     /// Records that are being stored.
     Produced(ProducedRun),
+    /// The queue and the receipts of a DONE.
+    Done(QueueName, Vec<Receipt>),
     /// The protocol line of a command that waits to be executed. The line is known to be valid, because it was already
     /// decoded once.
     Command(Bytes),
@@ -67,6 +70,8 @@ pub(super) struct Intake {
     // The cached result of checking whether the cluster accepts records with headers, a null key or a null payload. A
     // failed check can take seconds, so an error is cached too, but only until the next read from the socket.
     headers_allowed: Option<Result<(), WireError>>,
+    // The same for messages of queues.
+    queues_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
     // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
@@ -99,6 +104,7 @@ impl Intake {
             own_permits,
             producer: None,
             headers_allowed: None,
+            queues_allowed: None,
             run: RunBuilder::new(store.writer()),
             place,
             ended,
@@ -206,6 +212,7 @@ impl Intake {
         }
         self.end_run().await?;
         self.headers_allowed.take_if(|allowed| allowed.is_err());
+        self.queues_allowed.take_if(|allowed| allowed.is_err());
         // `run` still holds the bytes of the last socket read. They are replaced with an empty buffer, so that an idle
         // connection does not keep that memory.
         self.run.read_from(&Bytes::new());
@@ -213,22 +220,29 @@ impl Intake {
     }
 
     /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to `self.run`, which collects the records of
-    /// the current socket read. Any other command is returned to the caller. This function is not async, because most
-    /// lines are such records and need not wait.
+    /// the current socket read. Any other command is returned to the caller, and so is a record that may have to wait
+    /// until the cluster allows queues. This function is not async, because most lines are records that need not wait.
     #[inline]
     fn take_record<'l>(&mut self, line: &'l [u8]) -> Option<Result<Command<'l>, WireError>> {
         let command = Command::decode(line);
         match &command {
-            Ok(record @ Command::Produce { .. }) => {
+            Ok(record @ Command::Produce { topic, .. }) if !self.may_wait(topic) => {
                 self.run.add(line, record, None);
                 None
             }
-            Ok(record @ Command::ProduceOnce { .. }) => {
+            Ok(record @ Command::ProduceOnce { topic, .. }) if !self.may_wait(topic) => {
                 self.run.add(line, record, self.producer.as_deref());
                 None
             }
             _ => Some(command),
         }
+    }
+
+    /// Whether a record of this topic may have to wait until the cluster allows queues. One byte decides for nearly all
+    /// topics.
+    #[inline]
+    fn may_wait(&self, topic: &str) -> bool {
+        topic.as_bytes().first() == Some(&b'$') && !matches!(self.queues_allowed, Some(Ok(())))
     }
 
     async fn take_command(&mut self, line: &[u8], command: Command<'_>) -> Result<(), Ended> {
@@ -241,23 +255,22 @@ impl Intake {
             self.producer = Some((*id).into());
         }
         self.place.note_valid();
-        if let Command::ProduceWith { with, topic, .. } = &command {
-            let is_taken = with.sequence.is_none() || self.producer.is_some();
-            if is_taken && !with.extras.get().is_none() {
-                if self.headers_allowed.is_none() {
-                    // The first record with headers may have to wait until the cluster allows headers. `end_run` passes
-                    // the earlier records to their partitions now, so that they are not delayed too.
-                    self.end_run().await?;
-                    let allowed = self.store.allow_headers(topic).await;
-                    if let Err(error @ StoreError::Denied(_)) = &allowed {
-                        // This refusal concerns one topic, so it is not cached.
-                        return self.queue_refusal(refusal::of_store(error)).await;
-                    }
-                    self.headers_allowed = Some(allowed.map_err(|e| refusal::of_store(&e)));
-                }
-                if let Some(Err(error)) = self.headers_allowed.clone() {
-                    return self.queue_refusal(error).await;
-                }
+        let record = match &command {
+            Command::Produce { topic, .. } => Some((*topic, false, false)),
+            Command::ProduceOnce { topic, .. } => Some((*topic, true, false)),
+            Command::ProduceWith { with, topic, .. } => {
+                Some((*topic, with.sequence.is_some(), !with.extras.get().is_none()))
+            }
+            _ => None,
+        };
+        if let Some((topic, has_sequence, has_extras)) = record {
+            let is_taken = !has_sequence || self.producer.is_some();
+            let is_message = topic.starts_with(TOPIC_PREFIX);
+            if is_taken
+                && (is_message || has_extras)
+                && let Err(error) = self.allow(topic, is_message).await?
+            {
+                return self.queue_refusal(error).await;
             }
             self.run.add(line, &command, self.producer.as_deref());
             return Ok(());
@@ -265,10 +278,45 @@ impl Intake {
         let quits = command == Command::Quit;
         self.end_run().await?;
         let bytes = line.len();
+        if let Command::Done { queue, receipts } = command
+            && let Ok(queue) = queue.parse()
+        {
+            let bytes = bytes + size_of_val(&receipts[..]);
+            return self.queue(Work::Done(queue, receipts), bytes).await;
+        }
         // The line is copied. Otherwise, a small line would keep the whole read buffer allocated while it
         // waits in the queue.
         self.queue(Work::Command(Bytes::copy_from_slice(line)), bytes).await?;
         if quits { Err(Ended) } else { Ok(()) }
+    }
+
+    /// Makes sure that the cluster can store a message of a queue, or else a record with headers. The inner error is
+    /// the reply to that record.
+    async fn allow(
+        &mut self,
+        topic: &str,
+        is_message: bool,
+    ) -> Result<Result<(), WireError>, Ended> {
+        if let Some(allowed) = self.allowed(is_message) {
+            return Ok(allowed.clone());
+        }
+        // The first such record may have to wait for the other brokers. `end_run` passes the earlier records to their
+        // partitions now, so that they are not delayed too.
+        self.end_run().await?;
+        let allowed = if is_message {
+            Box::pin(self.store.allow_queues(topic)).await
+        } else {
+            Box::pin(self.store.allow_headers(topic)).await
+        };
+        // These refusals concern one topic, so they are not cached.
+        let is_cached = !matches!(allowed, Err(StoreError::Denied(_) | StoreError::Invalid(_)));
+        let allowed = allowed.map_err(|error| refusal::of_store(&error));
+        *self.allowed(is_message) = is_cached.then(|| allowed.clone());
+        Ok(allowed)
+    }
+
+    const fn allowed(&mut self, is_message: bool) -> &mut Option<Result<(), WireError>> {
+        if is_message { &mut self.queues_allowed } else { &mut self.headers_allowed }
     }
 
     /// Queues an error as the reply to the current line. If earlier records are still being collected in `self.run`,

@@ -34,6 +34,7 @@ use super::answers::Answers;
 use super::intake::{Intake, Reading, WORK_MAX};
 use super::login::{self, Admitted};
 use super::outbox::{Outbox, Writing};
+use super::worker::Worker;
 use crate::places::{Noting, Place, Places};
 use crate::tls::{Accepted, Acceptor};
 
@@ -266,9 +267,14 @@ async fn serve_client(client: Client, door: Arc<LineDoor>, place: Arc<Place>) ->
     let out = Outbox::new(writing, door.limits.stalled_max);
     let intake =
         Intake::new(door.clone(), access.clone(), reading, queue, place.clone(), ended.clone());
-    let intake = tokio::spawn(intake.read());
+    let unheard = ended.child_token();
+    let worker = Worker::new(access.clone(), ended.clone(), unheard.clone());
+    let intake = tokio::spawn(async move {
+        let _unheard = unheard.drop_guard();
+        intake.read().await
+    });
     let mut fault = door.store.fault();
-    let answers = Answers::new(door.clone(), access, out, place.clone(), ended.clone());
+    let answers = Answers::new(door.clone(), access, worker, out, place.clone(), ended.clone());
     let answered = tokio::select! {
         answered = answers.run(work) => answered,
         () = outstay(&place, &admitted.caller, &ended) => Err(io::ErrorKind::ConnectionAborted.into()),

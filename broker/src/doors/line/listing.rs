@@ -1,4 +1,4 @@
-//! Answers the commands that read records or topics once: FETCH, LAST and TOPICS.
+//! Answers the commands that read something once: FETCH, LAST, TOPICS and CLUSTER.
 //!
 //! The reply to such a command is called a listing. It is sent one buffer at a time while the log is read,
 //! so memory use does not grow with its length. An error in the middle ends the listing, and the client
@@ -10,9 +10,9 @@ use std::time::Duration;
 use aklight_common::limits::{FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
 use aklight_common::record::{Extras, Record};
 use aklight_common::wire::{MessageLines, Reply, WireError};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_store::reading::TopicFilter;
-use aklight_store::{Access, StoreError};
+use aklight_store::{Access, BrokerState, PartitionView, StoreError};
 use tokio_util::sync::CancellationToken;
 
 use super::lines::{WantedRecords, Written};
@@ -33,7 +33,7 @@ pub struct FetchRequest {
     pub wait_ms: u64,
 }
 
-/// Why the reply to a FETCH, LAST or TOPICS ends early.
+/// Why the reply to a command such as FETCH ends early.
 #[derive(Debug, thiserror::Error)]
 pub enum ListingError {
     /// The command is refused, and the client is told the reason.
@@ -213,4 +213,24 @@ pub async fn topics(
     }
     out.push(&Reply::End { count, next: None });
     Ok(())
+}
+
+/// Answers a CLUSTER, which lists brokers and partitions.
+pub async fn cluster(store: &Access, out: &mut Outbox) {
+    let partitions = store.partitions_led().await;
+    let mut brokers = store.cluster().brokers;
+    // Brokers without an address are left out. They are expected members that have not reported their
+    // status yet.
+    brokers.retain(|broker| !broker.address.is_empty());
+    for broker in &brokers {
+        let state = if broker.state == BrokerState::Alive { "alive" } else { "dead" };
+        let (id, address) = (BrokerId(broker.id), &broker.address[..]);
+        out.push(&Reply::Broker { id, address, state });
+    }
+    for PartitionView { id, leader, start, end, .. } in &partitions {
+        let (id, leader, start, end) = (*id, *leader, *start, *end);
+        out.push(&Reply::Partition { id, leader, start, end });
+    }
+    let count = (brokers.len() + partitions.len()) as u64;
+    out.push(&Reply::End { count, next: None });
 }

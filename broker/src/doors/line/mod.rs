@@ -14,10 +14,12 @@
 //! reading, the broker stops reading from it.
 //!
 //! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `shared` turns
-//! records into lines once for all subscribers, and `due` selects those that one connection gets.
+//! records into lines once for all subscribers, and `due` selects those that one connection gets. `worker` answers the
+//! commands of queues, and `held` remembers the messages that a connection has received.
 
 mod answers;
 mod due;
+mod held;
 mod intake;
 mod lines;
 mod listener;
@@ -27,6 +29,7 @@ mod outbox;
 mod refusal;
 mod run;
 mod shared;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;

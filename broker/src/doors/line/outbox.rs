@@ -9,8 +9,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use aklight_common::Offset;
-use aklight_common::wire::{AckLines, ErrorCode, MessageLines, Reply};
-use aklight_store::StoreError;
+use aklight_common::record::Extras;
+use aklight_common::wire::{AckLines, ErrorCode, MessageLines, Reply, put_task};
+use aklight_store::{StoreError, Task};
 use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -92,6 +93,13 @@ impl Outbox {
     pub fn push_ack(&mut self, lines: &mut AckLines, topic: &[u8], offset: Offset) {
         self.end_acks();
         lines.put(&mut self.bytes, topic, offset);
+    }
+
+    /// Adds the line of a message of a queue.
+    pub fn push_task(&mut self, queue: &str, task: &Task<'_>) {
+        self.end_acks();
+        let extras = if self.shows_headers { task.extras } else { Extras::NONE };
+        put_task(&mut self.bytes, queue, task.receipt, (task.group, task.payload), extras);
     }
 
     /// Adds one line for each record, until the output is large enough to be written. `room` is the number of records

@@ -1,0 +1,117 @@
+//! Remembers the messages that a connection has received and not finished, so that they can be returned when the
+//! client leaves.
+//!
+//! The list may be wrong in both directions without harm. A message that was finished on another connection stays in
+//! it, and returning that message has no effect. A message that was forgotten comes back after its visibility timeout.
+//!
+//! Invariants: the receipts of a queue do not overlap, and there are at most twice [`RECEIPTS_KEPT`] in all.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
+
+/// This many of the newest receipts are always kept. The largest answer fits, even if no two ids are consecutive.
+const RECEIPTS_KEPT: usize = RECEIVE_MAX as usize;
+
+/// The receipts of one connection.
+#[derive(Default)]
+pub(super) struct Held {
+    /// The key is the queue and the first id. The value has the receipt, and how many were inserted before it.
+    receipts: BTreeMap<(QueueName, u64), (Receipt, usize)>,
+    inserted: usize,
+}
+
+impl Held {
+    pub(super) fn is_empty(&self) -> bool {
+        self.receipts.is_empty()
+    }
+
+    /// Remembers a receipt. It replaces those of earlier attempts.
+    pub(super) fn add(&mut self, queue: &QueueName, receipt: Receipt) {
+        self.remove(queue, receipt);
+        self.insert(queue, receipt.ids(), receipt.attempt);
+    }
+
+    /// Forgets the messages of a receipt, whatever their attempt.
+    pub(super) fn remove(&mut self, queue: &QueueName, receipt: Receipt) {
+        let gone = receipt.ids();
+        while let Some(((name, _), &(held, _))) =
+            self.receipts.range(..(queue.clone(), gone.end)).next_back()
+            && name == queue
+            && held.ids().end > gone.start
+        {
+            self.receipts.remove(&(queue.clone(), held.id));
+            self.insert(queue, held.id..gone.start, held.attempt);
+            self.insert(queue, gone.end..held.ids().end, held.attempt);
+        }
+    }
+
+    fn insert(&mut self, queue: &QueueName, ids: Range<u64>, attempt: u32) {
+        let Ok(count @ 1..) = u32::try_from(ids.end.saturating_sub(ids.start)) else { return };
+        let receipt = Receipt { id: ids.start, count, attempt };
+        self.receipts.insert((queue.clone(), ids.start), (receipt, self.inserted));
+        self.inserted += 1;
+        if self.receipts.len() > 2 * RECEIPTS_KEPT {
+            let oldest_kept = self.inserted - RECEIPTS_KEPT;
+            self.receipts.retain(|_, (_, number)| *number >= oldest_kept);
+        }
+    }
+
+    /// Returns the receipts of each queue.
+    pub(super) fn into_queues(self) -> BTreeMap<QueueName, Vec<Receipt>> {
+        let mut queues = BTreeMap::<_, Vec<_>>::new();
+        for ((queue, _), (receipt, _)) in self.receipts {
+            receipt.add_to(queues.entry(queue).or_default());
+        }
+        queues
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn queues() -> [QueueName; 2] {
+        ["a", "b"].map(|name| name.parse().expect("a name"))
+    }
+
+    #[test]
+    fn the_oldest_receipts_are_forgotten_first() {
+        let ([a, b], mut held) = (queues(), Held::default());
+        (0..2 * RECEIPTS_KEPT as u64).for_each(|n| held.add(&b, Receipt::new(2 * n, 1)));
+        held.add(&a, Receipt::new(7, 1));
+        let queues = held.into_queues();
+        assert_eq!((queues[&a].len(), queues[&b].len()), (1, RECEIPTS_KEPT - 1));
+        assert!(queues[&b][0].id > 2 * RECEIPTS_KEPT as u64);
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_are_kept_as_single_messages_would_be(
+            steps in vec((any::<bool>(), 0..2_usize, 0..40_u64, 1..15_u32, 1..4_u32), 0..30),
+        ) {
+            let (names, mut held, mut expect) = (queues(), Held::default(), BTreeMap::new());
+            for (adds, queue, id, count, attempt) in steps {
+                let (queue, receipt) = (&names[queue], Receipt { id, count, attempt });
+                if adds {
+                    held.add(queue, receipt);
+                    expect.extend(receipt.ids().map(|id| ((queue.clone(), id), attempt)));
+                } else {
+                    held.remove(queue, receipt);
+                    expect.retain(|(name, id), _| name != queue || !receipt.ids().contains(id));
+                }
+            }
+            let mut got = Vec::new();
+            for (queue, receipts) in held.into_queues() {
+                for receipt in receipts {
+                    got.extend(receipt.ids().map(|id| ((queue.clone(), id), receipt.attempt)));
+                }
+            }
+            prop_assert_eq!(got, Vec::from_iter(expect));
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Answers the commands of a worker: RECEIVE, DONE, RETURN and HOLD.
+//!
+//! Consecutive DONEs for one queue are gathered while more commands are waiting, and are carried out with one request
+//! to the store. So they share one write to the disk.
+//!
+//! TCP does not say whether a client has left or has only closed its sending side. In both cases it cannot finish a
+//! message on this connection, and a message that is handed to it loses an attempt. A RECEIVE therefore waits only
+//! while the client can still send.
+
+use std::io;
+
+use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
+use aklight_common::wire::{Command, ErrorCode, Reply, WireError};
+use aklight_store::{Access, Queue, StoreError, Tasks, Wanted};
+use tokio_util::sync::CancellationToken;
+
+use super::held::Held;
+use super::listing::ListingError;
+use super::outbox::Outbox;
+use super::refusal;
+
+/// The reason in the history of a message whose worker has left.
+const LEFT: &str = "the worker closed its connection";
+
+/// What one connection has to do with queues.
+pub(super) struct Worker {
+    store: Access,
+    held: Held,
+    gathered: Option<Gathered>,
+    // Cancelled when the connection has broken, or the broker ends it.
+    ended: CancellationToken,
+    // Cancelled when the broker reads no further command from the connection.
+    unheard: CancellationToken,
+}
+
+/// DONEs that are not answered yet.
+struct Gathered {
+    queue: QueueName,
+    receipts: Vec<Receipt>,
+    /// The number of receipts of each command.
+    counts: Vec<usize>,
+}
+
+impl Worker {
+    pub(super) fn new(store: Access, ended: CancellationToken, unheard: CancellationToken) -> Self {
+        Self { store, held: Held::default(), gathered: None, ended, unheard }
+    }
+
+    /// Whether the client may hold messages that it received on this connection.
+    pub(super) fn holds_messages(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Answers a RECEIVE, RETURN or HOLD.
+    pub(super) async fn answer(
+        &mut self,
+        command: Command<'_>,
+        out: &mut Outbox,
+    ) -> Result<(), ListingError> {
+        let (receipt, effects) = match command {
+            Command::Receive { queue, max, wait_ms, hold_ms } => {
+                let wanted = Wanted { max, wait_ms, hold_ms, whole_groups: false };
+                let queue = self.queue(queue)?;
+                let tasks = self.receive(&queue, wanted, out).await?;
+                return Ok(self.hand_out(queue.name(), &tasks, out).await?);
+            }
+            Command::Return { queue, receipt, delay_ms, reason } => {
+                let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
+                let effects = queue.give_back(&[receipt], delay_ms, &reason).await;
+                let effects = effects.map_err(|error| refused(&error))?;
+                if effects == [true] {
+                    self.held.remove(queue.name(), receipt);
+                }
+                (receipt, effects)
+            }
+            Command::Hold { queue, receipt, hold_ms } => {
+                let effects = self.queue(queue)?.hold(&[receipt], hold_ms).await;
+                (receipt, effects.map_err(|error| refused(&error))?)
+            }
+            _ => return Err(ErrorCode::Internal.with("this is no command of a worker").into()),
+        };
+        if effects != [true] {
+            let text = format!(
+                "{receipt} is no longer held: the message is gone, was returned, or was handed out again; stop working on it"
+            );
+            return Err(ErrorCode::StaleReceipt.with(&text).into());
+        }
+        out.push(&Reply::Ok);
+        Ok(())
+    }
+
+    fn queue(&self, name: &str) -> Result<Queue, WireError> {
+        let name = name.parse::<QueueName>().map_err(|error| ErrorCode::BadTopic.with(&error.0))?;
+        Ok(self.store.queue(name))
+    }
+
+    async fn receive(
+        &self,
+        queue: &Queue,
+        wanted: Wanted,
+        out: &mut Outbox,
+    ) -> Result<Tasks, ListingError> {
+        // The replies to earlier commands must not wait for this one.
+        out.flush().await?;
+        if self.ended.is_cancelled() {
+            return Ok(Tasks::default());
+        }
+        // The first request does not wait, and is not cancelled. So a client that has closed its sending side gets the
+        // messages that are there.
+        let tasks = queue.receive(Wanted { wait_ms: 0, ..wanted.clone() }).await;
+        let tasks = tasks.map_err(|error| refused(&error))?;
+        if !tasks.is_empty() || wanted.wait_ms == 0 {
+            return Ok(tasks);
+        }
+        let tasks = self.unheard.run_until_cancelled(queue.receive(wanted)).await;
+        Ok(tasks.transpose().map_err(|error| refused(&error))?.unwrap_or_default())
+    }
+
+    async fn hand_out(
+        &mut self,
+        queue: &QueueName,
+        tasks: &Tasks,
+        out: &mut Outbox,
+    ) -> io::Result<()> {
+        // All receipts are remembered before the first is written, because writing may fail.
+        let mut receipts = Vec::new();
+        tasks.iter().for_each(|task| task.receipt.add_to(&mut receipts));
+        receipts.into_iter().for_each(|receipt| self.held.add(queue, receipt));
+        for task in tasks.iter() {
+            out.push_task(queue.as_str(), &task);
+            out.flush_when_large().await?;
+        }
+        out.push(&Reply::End { count: tasks.len() as u64, next: None });
+        Ok(())
+    }
+
+    /// Whether DONEs were gathered. [`Self::finish`] must be called before any other reply is written.
+    pub(super) const fn has_gathered(&self) -> bool {
+        self.gathered.is_some()
+    }
+
+    /// Whether a DONE can be carried out together with those that were gathered.
+    pub(super) fn can_gather(&self, queue: &QueueName, receipts: &[Receipt]) -> bool {
+        self.gathered.as_ref().is_none_or(|gathered| {
+            gathered.queue == *queue
+                && gathered.receipts.len() + receipts.len() <= RECEIVE_MAX as usize
+        })
+    }
+
+    /// Gathers a DONE for which [`Self::can_gather`] is true.
+    pub(super) fn gather(&mut self, queue: QueueName, receipts: &[Receipt]) {
+        let new = || Gathered { queue, receipts: Vec::new(), counts: Vec::new() };
+        let gathered = self.gathered.get_or_insert_with(new);
+        gathered.receipts.extend_from_slice(receipts);
+        gathered.counts.push(receipts.len());
+    }
+
+    /// Carries out the DONEs that were gathered, and answers each. Returns how many were refused.
+    pub(super) async fn finish(&mut self, out: &mut Outbox) -> u64 {
+        let Some(Gathered { queue, receipts, counts }) = self.gathered.take() else { return 0 };
+        let effects = match self.store.queue(queue.clone()).done(&receipts).await {
+            Ok(effects) => effects,
+            Err(error) => {
+                let refusal = Reply::Err(refused(&error));
+                counts.iter().for_each(|_| out.push(&refusal));
+                return counts.len() as u64;
+            }
+        };
+        let (mut results, mut refusals) = (receipts.into_iter().zip(effects), 0);
+        for count in counts {
+            let mut stale = None;
+            for (receipt, had_effect) in results.by_ref().take(count) {
+                if had_effect {
+                    self.held.remove(&queue, receipt);
+                } else {
+                    stale.get_or_insert(receipt);
+                }
+            }
+            refusals += u64::from(stale.is_some());
+            out.push(&stale.map_or(Reply::Ok, |receipt| {
+                Reply::Err(ErrorCode::StaleReceipt.with(&format!(
+                    "{receipt} cannot be finished: the message is moving to another queue, or was not handed out with this receipt"
+                )))
+            }));
+        }
+        refusals
+    }
+
+    /// Returns the messages that the client still holds.
+    pub(super) async fn leave(&mut self) {
+        for (queue, receipts) in std::mem::take(&mut self.held).into_queues() {
+            let queue = self.store.queue(queue);
+            for receipts in receipts.chunks(RECEIVE_MAX as usize) {
+                if let Err(error) = queue.give_back(receipts, 0, LEFT).await {
+                    // The messages come back after their timeout. Further requests could take seconds each.
+                    tracing::debug!(%error, "the messages of a worker that has left are not returned");
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the error for a worker. Unlike a PRODUCE, each of its commands can simply be repeated.
+fn refused(error: &StoreError) -> WireError {
+    match error {
+        StoreError::Unknown(_) => ErrorCode::Unavailable.with(&format!("{error}; repeat it")),
+        _ => refusal::of_store(error),
+    }
+}
