@@ -287,14 +287,17 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
         });
     // A refusal for one queue does not hold for the next line.
     sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
-    sender.expect("ACK|$queue/jobs|0|0");
+    let ack = sender.line().expect("an answer");
+    let id =
+        ack.strip_prefix("ACK|$queue/jobs|").and_then(|rest| rest.strip_suffix("|0")).expect(&ack);
     sender.refused("RECEIVE|jobs", "forbidden");
     for line in ["PRODUCE|$queue/jobs||b", "RECEIVE|other", "FETCH|$queue/jobs|0"] {
         worker.refused(line, "forbidden");
     }
-    assert_eq!(worker.listing("RECEIVE|jobs"), ["TASK|jobs|0.1|1||a", "END|1"]);
-    sender.refused("DONE|jobs|0.1", "forbidden");
-    assert_eq!(worker.ask("DONE|jobs|0.1"), "OK");
+    assert_eq!(worker.listing("RECEIVE|jobs"), [&format!("TASK|jobs|{id}.1|1||a"), "END|1"]);
+    let done = format!("DONE|jobs|{id}.1");
+    sender.refused(&done, "forbidden");
+    assert_eq!(worker.ask(&done), "OK");
 }
 
 #[test]
