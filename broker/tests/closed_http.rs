@@ -19,10 +19,12 @@ use serde_json::{Value, json};
 use support::{BrokerProcess, PATIENCE, holds, wait_for, wait_until};
 
 // These lists repeat a part of the table on purpose: a route cannot be opened without a change of this file.
-const FOR_EVERYBODY: [&str; 7] = [
+const FOR_EVERYBODY: [&str; 9] = [
     "GET /",
     "GET /page/{name}",
     "GET /openapi.json",
+    "GET /docs",
+    "GET /docs/{name}",
     "GET /livez",
     "GET /readyz",
     "GET /.well-known/jwks.json",
@@ -320,20 +322,26 @@ fn the_routes_for_logins_refuse_what_is_not_theirs() {
 
 #[test]
 fn the_description_names_every_route_and_says_which_need_no_credential() {
-    let described: Value =
-        serde_json::from_str(include_str!("../src/doors/http/openapi.json")).expect("JSON");
+    let described = Site::closed().ask("GET /openapi.json", "").with(200).json();
+    let is_free = |about: &Value| about["security"] == json!([]);
     let mut told = BTreeSet::new();
     for (path, methods) in described["paths"].as_object().expect("paths") {
-        let methods = methods.as_object().expect("methods").iter();
-        for (method, about) in methods.filter(|(method, _)| *method != "parameters") {
-            let is_free = about["security"] == json!([]);
-            told.insert((format!("{} {path}", method.to_uppercase()), is_free));
+        for (method, about) in methods.as_object().expect("methods") {
+            assert!(about["summary"].is_string(), "{method} {path} has no summary");
+            assert!(is_free(about) || about["responses"]["401"].is_object(), "{method} {path}");
+            told.insert((format!("{} {path}", method.to_uppercase()), is_free(about)));
         }
     }
     let routes = routes().into_iter().map(|route| {
         (action(&route).replace("{*", "{"), matches!(route.needs, Needs::Nothing | Needs::Login))
     });
     assert_eq!(told, routes.collect());
+    let forbidden = &described["paths"]["/fault"]["post"]["responses"]["403"]["description"];
+    assert!(forbidden.as_str().is_some_and(|text| text.contains("`admin #`")), "{forbidden}");
+    for rest in described.to_string().split("\"$ref\":\"#").skip(1) {
+        let (reference, _) = rest.split_once('"').expect("a whole text");
+        assert!(described.pointer(reference).is_some(), "{reference} is not defined");
+    }
 }
 
 #[test]

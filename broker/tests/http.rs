@@ -429,6 +429,47 @@ fn what_makes_no_sense_is_told_so() {
 }
 
 #[test]
+fn every_error_has_problem_details() {
+    let (_folder, broker) = broker();
+    for (request, status, title, said) in [
+        ("GET /api/last", 400, "Bad Request", "match"),
+        ("GET /auth/keys/%ff", 400, "Bad Request", "UTF-8"),
+        ("GET /nowhere", 404, "Not Found", "/docs"),
+        ("GET /page/none.js", 404, "Not Found", "no such file"),
+        ("PUT /auth/keys", 405, "Method Not Allowed", "Allow"),
+        ("POST /api/forget", 415, "Unsupported Media Type", "Content-Type"),
+    ] {
+        let answer = raw(broker.http, &format!("{request} HTTP/1.1\r\nHost: x\r\n"));
+        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        assert_eq!(header("content-type: "), Some("application/problem+json"), "{answer}");
+        assert_eq!(header("content-length: "), Some(&*body.len().to_string()), "{answer}");
+        assert_eq!(header("allow: "), (status == 405).then_some("POST,GET,HEAD"), "{answer}");
+        let body: Value = serde_json::from_str(body).expect("JSON");
+        let text = body["detail"].as_str().filter(|text| text.contains(said)).expect(&answer);
+        let expected = json!({
+            "type": "about:blank", "title": title, "status": status, "detail": text, "error": text,
+        });
+        assert_eq!(body, expected);
+    }
+}
+
+#[test]
+fn the_docs_load_everything_from_this_broker() {
+    let (_folder, broker) = broker();
+    let page = raw(broker.http, "GET /docs HTTP/1.1\r\nHost: x\r\n");
+    assert!(page.contains("policy: default-src 'none'; script-src 'self';"), "{page}");
+    let links = ["href=\"", "src=\""].into_iter().flat_map(|start| page.split(start).skip(1));
+    let links: Vec<_> = links.filter_map(|rest| rest.split('"').next()).collect();
+    assert!(links.contains(&"docs/swagger-ui-bundle.js"), "{page}");
+    for link in links {
+        let answer = raw(broker.http, &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"));
+        assert!(answer.starts_with("HTTP/1.1 200"), "{link}: {answer}");
+    }
+}
+
+#[test]
 fn pages_of_elsewhere_are_kept_out() {
     let (_folder, broker) = started_with(&["--http-hosts", "mon.example.com"]);
     let action = r##"{"action":"acknowledge","rule":"+","match":"#"}"##;

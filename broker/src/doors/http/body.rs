@@ -1,11 +1,14 @@
-//! Reads the body of a request, up to a limit, and parses it as JSON.
+//! Reads the body of a request, up to a limit, and parses it as JSON. [`Done`] is the body of a plain reply.
 //!
 //! A body of JSON must be declared as JSON. A page of another site can send a form or a text to any address, but a
 //! browser sends JSON there only after a preflight request, which the broker does not answer.
 
+use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, StatusCode, header};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use utoipa::ToSchema;
 
 use super::problem::Problem;
 
@@ -55,4 +58,17 @@ fn check_kind(headers: &HeaderMap) -> Result<(), Problem> {
     }
     let text = "send JSON, with the header Content-Type: application/json";
     Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
+}
+
+/// The reply to a change that was made.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Done {
+    /// What was done, for people to read.
+    done: String,
+}
+
+impl Done {
+    pub(super) fn json(text: impl Into<String>) -> Json<Self> {
+        Json(Self { done: text.into() })
+    }
 }

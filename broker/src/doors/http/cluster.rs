@@ -1,6 +1,6 @@
 //! The cluster over HTTP: `GET /cluster` shows it, `POST /cluster/…` and `POST /fault` change it.
 //!
-//! Requests and replies are JSON. A reply is `{"done": "…"}` or `{"error": "…"}` (see `problem`).
+//! Requests and replies are JSON. A reply is `{"done": "…"}` or an error (see `problem`).
 
 use aklight_auth::Denial;
 use aklight_common::BrokerId;
@@ -10,26 +10,26 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use serde_json::json;
+use utoipa::ToSchema;
 
 use super::Visitor;
-use super::body::read_json;
+use super::body::{Done, read_json};
 use super::problem::Problem;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Add {
     id: u64,
     peer: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Remove {
     id: u64,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Replace {
     dead: u64,
@@ -37,14 +37,14 @@ struct Replace {
     peer: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct TransferLeader {
     group: String,
     to: u64,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Break {
     broker: u64,
@@ -52,6 +52,9 @@ struct Break {
     ms: Option<u64>,
 }
 
+/// Shows brokers, groups, leaders, and the positions of the copies.
+#[utoipa::path(get, path = "/cluster",
+    responses((status = 200, description = "The cluster as this broker sees it", body = Object)))]
 pub(super) async fn status(Visitor(store): Visitor) -> Response {
     Json(store.cluster()).into_response()
 }
@@ -63,10 +66,14 @@ async fn change(store: Access, change: Change) -> Result<Response, Problem> {
         Err(StoreError::Forbidden(text)) => {
             Err(store.caller().refuse(&action, Denial::Forbidden(text)).into())
         }
-        done => Ok(Json(json!({ "done": done? })).into_response()),
+        done => Ok(Done::json(done?).into_response()),
     }
 }
 
+/// Adds a broker.
+#[utoipa::path(post, path = "/cluster/add", request_body = Add,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn add(
     Visitor(store): Visitor,
     headers: HeaderMap,
@@ -76,6 +83,10 @@ pub(super) async fn add(
     change(store, Change::AddBroker { broker: BrokerId(id), peer }).await
 }
 
+/// Removes a broker.
+#[utoipa::path(post, path = "/cluster/remove", request_body = Remove,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn remove(
     Visitor(store): Visitor,
     headers: HeaderMap,
@@ -85,6 +96,10 @@ pub(super) async fn remove(
     change(store, Change::RemoveBroker(BrokerId(id))).await
 }
 
+/// Replaces a dead broker with a new one.
+#[utoipa::path(post, path = "/cluster/replace", request_body = Replace,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn replace(
     Visitor(store): Visitor,
     headers: HeaderMap,
@@ -95,6 +110,10 @@ pub(super) async fn replace(
     change(store, Change::ReplaceBroker { dead, broker, peer }).await
 }
 
+/// Makes another broker the leader of a group.
+#[utoipa::path(post, path = "/cluster/transfer-leader", request_body = TransferLeader,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn transfer_leader(
     Visitor(store): Visitor,
     headers: HeaderMap,
@@ -104,6 +123,10 @@ pub(super) async fn transfer_leader(
     change(store, Change::TransferLeader { group, to: BrokerId(to) }).await
 }
 
+/// Breaks a broker on purpose, if it was started with `--allow-faults`.
+#[utoipa::path(post, path = "/fault", request_body = Break,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn fault(
     Visitor(store): Visitor,
     headers: HeaderMap,

@@ -6,12 +6,15 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::Shared;
 
-/// An event as it is shown; `at` is RFC 3339, UTC.
-#[derive(Serialize)]
+/// Something that has happened to this broker.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Event)]
 pub(super) struct ShownEvent {
+    #[schema(format = DateTime)]
     at: String,
     level: &'static str,
     kind: &'static str,
@@ -31,10 +34,19 @@ impl From<Event> for ShownEvent {
     }
 }
 
+/// Says whether the process answers.
+#[utoipa::path(get, path = "/livez",
+    responses((status = 200, description = "`alive`", body = String)))]
 pub(super) async fn alive() -> &'static str {
     "alive\n"
 }
 
+/// Says whether records can be stored and read.
+#[utoipa::path(get, path = "/readyz",
+    responses((status = 200, body = String,
+            description = "`ready`. A second line says if the broker was started with `--insecure`"),
+        (status = 503, body = String,
+            description = "The reasons why not, one on each line. A closed broker does not tell them")))]
 pub(super) async fn ready(State(shared): State<Shared>) -> (StatusCode, String) {
     let starting = "this broker is starting: /debug/events says what it waits for";
     let (status, mut text) = match shared.started.get().map(|store| store.obstacles()) {
@@ -55,6 +67,9 @@ pub(super) async fn ready(State(shared): State<Shared>) -> (StatusCode, String) 
     (status, text + "\n")
 }
 
+/// Lists recent events, the oldest first.
+#[utoipa::path(get, path = "/debug/events",
+    responses((status = 200, description = "The events", body = Vec<ShownEvent>)))]
 pub(super) async fn events(State(shared): State<Shared>) -> Json<Vec<ShownEvent>> {
     Json(shared.events.recent().into_iter().map(ShownEvent::from).collect())
 }

@@ -7,7 +7,8 @@
 //! - `/api/…`: records, and what people do about alerts: `api`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `/`, `/page/…`: the web page: `page`
-//! - `/openapi.json`: the description of all of these
+//! - `/openapi.json`: the description of all of these, generated from the code: `routes`
+//! - `/docs`: that description in a browser: `docs`
 //!
 //! The table in `routes` lists every route, and what it needs of a client. `admission` checks that before a handler
 //! runs.
@@ -18,6 +19,7 @@ mod auth;
 mod body;
 mod cluster;
 mod credential;
+mod docs;
 mod guard;
 mod health;
 mod limited;
@@ -26,7 +28,9 @@ mod page;
 mod plain;
 mod problem;
 mod routes;
+mod schemas;
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -208,7 +212,8 @@ pub async fn converse(
     let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(lease.clone()));
-        routes.call(request)
+        let answer = routes.call(request);
+        async { Ok::<_, Infallible>(problem::standardize(answer.await?).await) }
     });
     let mut builder = http1::Builder::new();
     builder.max_buf_size(limited::HEAD_BYTES_MAX).max_header_size(limited::HEAD_BYTES_MAX);

@@ -17,9 +17,11 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+use super::problem::Problem;
+
+pub(super) const HTML: &str = "text/html; charset=utf-8";
+pub(super) const CSS: &str = "text/css; charset=utf-8";
+pub(super) const SCRIPT: &str = "text/javascript; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 
 /// The content security policy of the page. The page may only run scripts, use styles and request data from this
@@ -28,10 +30,10 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// One of the files that make up the web page.
 #[derive(Clone, Copy)]
-struct Asset {
-    name: &'static str,
-    kind: &'static str,
-    bytes: &'static [u8],
+pub(super) struct Asset {
+    pub(super) name: &'static str,
+    pub(super) kind: &'static str,
+    pub(super) bytes: &'static [u8],
 }
 
 macro_rules! asset {
@@ -103,19 +105,29 @@ pub(super) fn version() -> String {
     format!("{sum:08x}")
 }
 
+/// Returns the web page.
+#[utoipa::path(get, path = "/",
+    responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
 pub(super) async fn index(headers: HeaderMap) -> Response {
-    INDEX.answer(&headers)
+    INDEX.answer(POLICY, &headers)
 }
 
-pub(super) async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
-    match assets().find(|asset| asset.name == name) {
-        Some(asset) => asset.answer(&headers),
-        None => (StatusCode::NOT_FOUND, "the page has no such file\n").into_response(),
-    }
+/// Returns a file of the web page.
+#[utoipa::path(get, path = "/page/{name}", params(("name" = String, Path, example = "main.js")),
+    responses((status = 200, description = "The file", body = String, content_type = "*/*")))]
+pub(super) async fn asset(
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    Ok(assets().find(|asset| asset.name == name).ok_or_else(no_file)?.answer(POLICY, &headers))
+}
+
+pub(super) fn no_file() -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "the page has no such file")
 }
 
 impl Asset {
-    fn answer(&self, asked: &HeaderMap) -> Response {
+    pub(super) fn answer(&self, policy: &str, asked: &HeaderMap) -> Response {
         let tag = format!("\"{:08x}-{}\"", crc32c::crc32c(self.bytes), self.bytes.len());
         let known = asked.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
         let is_known = known.is_some_and(|known| known.contains(&tag));
@@ -123,7 +135,7 @@ impl Asset {
             (header::CONTENT_TYPE, self.kind),
             (header::CACHE_CONTROL, "no-cache"),
             (header::ETAG, &tag),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_SECURITY_POLICY, policy),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
             (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),

@@ -1,4 +1,8 @@
-//! The error reply to an HTTP request: `{"error": "…"}` and a status.
+//! The error reply to an HTTP request: a status, and problem details as in RFC 9457.
+//!
+//! ```json
+//! {"type": "about:blank", "title": "Not Found", "status": 404, "detail": "there is no …", "error": "there is no …"}
+//! ```
 //!
 //! The status is 400 if the request is invalid, 401 if its credential is missing or not valid, 403 if it is not
 //! allowed, 404 if the thing does not exist, 409 if the present state of the cluster does not allow the request, 415 if
@@ -10,9 +14,31 @@ use std::time::Duration;
 use aklight_auth::Denial;
 use aklight_store::StoreError;
 use axum::Json;
+use axum::body::to_bytes;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::json;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The content type of an error.
+pub(super) const KIND: &str = "application/problem+json";
+
+/// The maximum length of an error text of axum, in bytes. Such a text is one sentence, which may quote the request.
+const FOREIGN_BYTES_MAX: usize = 16 << 10;
+
+/// An error, as in RFC 9457.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Details<'a> {
+    /// Always `about:blank`: the status says which kind of error this is.
+    r#type: &'a str,
+    /// The name of the status.
+    title: &'a str,
+    status: u16,
+    /// What is wrong, and what to do.
+    detail: &'a str,
+    /// The same as `detail`.
+    error: &'a str,
+}
 
 /// The reason why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,6 +126,36 @@ impl From<Denial> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        self.with_body(Json(json!({ "error": self.text })))
+        let details = Details {
+            r#type: "about:blank",
+            title: self.status.canonical_reason().unwrap_or_default(),
+            status: self.status.as_u16(),
+            detail: &self.text,
+            error: &self.text,
+        };
+        self.with_body(([(header::CONTENT_TYPE, KIND)], Json(details)))
     }
+}
+
+/// Turns a refusal by axum itself into a [`Problem`], and returns any other reply as it is. axum refuses unknown paths
+/// and methods with an empty body, and parameters that it cannot extract with plain text.
+pub(super) async fn standardize(answer: Response) -> Response {
+    let kind = answer.headers().get(header::CONTENT_TYPE);
+    let is_plain = || kind.is_none_or(|kind| kind.as_bytes().starts_with(b"text/plain"));
+    if !(answer.status().is_client_error() && is_plain()) {
+        return answer;
+    }
+    let (mut head, body) = answer.into_parts();
+    let said = to_bytes(body, FOREIGN_BYTES_MAX).await.unwrap_or_default();
+    let text = match head.status {
+        _ if !said.is_empty() => String::from_utf8_lossy(&said),
+        StatusCode::NOT_FOUND => "this broker has no such path: /docs lists its routes".into(),
+        StatusCode::METHOD_NOT_ALLOWED => {
+            "this path does not accept this method: the header Allow lists its methods".into()
+        }
+        _ => "the request is refused: /docs describes the routes".into(),
+    };
+    head.headers.remove(header::CONTENT_TYPE);
+    head.headers.remove(header::CONTENT_LENGTH);
+    (head.headers, Problem::new(head.status, text)).into_response()
 }

@@ -3,23 +3,24 @@
 //! A row must say what its route needs of a client ([`Needs`]), so a route cannot be open by mistake. `admission`
 //! checks that before the handler runs. The store checks the rights for each topic and account again.
 //!
-//! `broker/tests/closed_http.rs` sends invalid credentials to every row, and compares the table with `openapi.json`.
+//! A row does not compile unless its handler has a `#[utoipa::path]`. `openapi` builds `/openapi.json` from these
+//! descriptions and from the rows.
+//!
+//! `broker/tests/closed_http.rs` sends invalid credentials to every row.
 
-use aklight_auth::AccountKind::{Key, User};
+mod openapi;
+
 use aklight_auth::Permission::{Admin, Read, Write};
 use axum::Router;
-use axum::extract::Extension;
-use axum::handler::Handler;
-use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
-use axum::response::IntoResponse;
 use axum::routing::{self, MethodRouter};
+use utoipa::OpenApi;
 
 use super::admission::{self, Entrance, Needs};
 use super::api::{actions, forget, history, last, live, own, records};
 use super::auth::{accounts, login, oauth, public_keys, sessions};
 use super::limited::Turn;
-use super::{Shared, cluster, health, metrics, page};
+use super::{Shared, cluster, docs, health, metrics, page};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -31,7 +32,24 @@ pub struct Route {
     pub needs: Needs,
     turn: Option<Turn>,
     handler: MethodRouter<Shared>,
+    /// Builds a document that describes only the handler.
+    describe: fn() -> utoipa::openapi::OpenApi,
 }
+
+macro_rules! row {
+    ($route:ident, $method:literal, $path:literal, $needs:expr, $module:ident::$name:ident) => {{
+        #[derive(OpenApi)]
+        #[openapi(paths($module::$name))]
+        struct Described;
+        let (handler, describe) = (routing::$route($module::$name), Described::openapi);
+        Route { method: $method, path: $path, needs: $needs, turn: None, handler, describe }
+    }};
+}
+
+macro_rules! get { ($($row:tt)*) => { row!(get, "GET", $($row)*) } }
+macro_rules! post { ($($row:tt)*) => { row!(post, "POST", $($row)*) } }
+macro_rules! patch { ($($row:tt)*) => { row!(patch, "PATCH", $($row)*) } }
+macro_rules! delete { ($($row:tt)*) => { row!(delete, "DELETE", $($row)*) } }
 
 /// Returns all routes.
 #[must_use]
@@ -40,47 +58,49 @@ pub fn routes() -> Vec<Route> {
     use Turn::{Accounts, Logins, Orders, Questions, Scrapes};
     let (admin, manager) = (Right(Admin, "#"), SomeRight(Admin));
     vec![
-        get("/", Nothing, page::index),
-        get("/page/{name}", Nothing, page::asset),
-        get("/openapi.json", Nothing, description),
-        get("/livez", Nothing, health::alive),
-        get("/readyz", Nothing, health::ready),
-        get("/.well-known/jwks.json", Nothing, public_keys::of_tokens),
-        get("/auth/ca.pem", Nothing, public_keys::of_authorities),
-        get("/debug/events", Right(Read, "#"), health::events),
-        get("/metrics", SomeRight(Read), metrics::answer).among(Scrapes),
-        get("/api/last", SomeRight(Read), last::answer).among(Questions),
-        get("/api/history", SomeRight(Read), history::answer).among(Questions),
-        get("/api/records", SomeRight(Read), records::answer).among(Questions),
-        get("/api/live", SomeRight(Read), live::answer).among(Questions),
-        post("/api/alerts/actions", Right(Write, actions::TOPIC), actions::answer).among(Questions),
-        post("/api/forget", SomeRight(Write), forget::answer).among(Questions),
-        post("/metrics/{*topic}", SomeRight(Write), own::answer).among(Questions),
-        get("/cluster", Account, cluster::status),
-        post("/cluster/add", admin, cluster::add).among(Orders),
-        post("/cluster/remove", admin, cluster::remove).among(Orders),
-        post("/cluster/replace", admin, cluster::replace).among(Orders),
-        post("/cluster/transfer-leader", admin, cluster::transfer_leader).among(Orders),
-        post("/fault", admin, cluster::fault).among(Orders),
-        post("/oauth/token", Login, oauth::token),
-        post("/auth/login", Login, login::with_password).among(Logins),
-        post("/auth/link", Login, login::with_link).among(Logins),
-        post("/auth/password", Login, login::change_password).among(Logins),
-        get("/auth/me", Account, sessions::me),
-        post("/auth/logout", Account, sessions::log_out).among(Accounts),
-        get("/auth/sessions", Account, sessions::list).among(Accounts),
-        delete("/auth/sessions/{id}", Account, sessions::end).among(Accounts),
-        post("/auth/links", manager, accounts::link).among(Accounts),
-        post("/auth/register", manager, accounts::register).among(Accounts),
-        get("/auth/users", manager, accounts::list.layer(Extension(User))).among(Accounts),
-        patch("/auth/users/{name}", manager, accounts::edit.layer(Extension(User))).among(Accounts),
-        delete("/auth/users/{name}", manager, accounts::delete.layer(Extension(User)))
-            .among(Accounts),
-        post("/auth/keys", manager, accounts::create_key).among(Accounts),
-        get("/auth/keys", manager, accounts::list.layer(Extension(Key))).among(Accounts),
-        get("/auth/keys/{id}", manager, accounts::reveal_key).among(Accounts),
-        patch("/auth/keys/{id}", manager, accounts::edit.layer(Extension(Key))).among(Accounts),
-        delete("/auth/keys/{id}", manager, accounts::delete.layer(Extension(Key))).among(Accounts),
+        get!("/", Nothing, page::index),
+        get!("/page/{name}", Nothing, page::asset),
+        get!("/openapi.json", Nothing, openapi::answer),
+        get!("/docs", Nothing, docs::index),
+        get!("/docs/{name}", Nothing, docs::asset),
+        get!("/livez", Nothing, health::alive),
+        get!("/readyz", Nothing, health::ready),
+        get!("/.well-known/jwks.json", Nothing, public_keys::of_tokens),
+        get!("/auth/ca.pem", Nothing, public_keys::of_authorities),
+        get!("/debug/events", Right(Read, "#"), health::events),
+        get!("/metrics", SomeRight(Read), metrics::answer).among(Scrapes),
+        get!("/api/last", SomeRight(Read), last::answer).among(Questions),
+        get!("/api/history", SomeRight(Read), history::answer).among(Questions),
+        get!("/api/records", SomeRight(Read), records::answer).among(Questions),
+        get!("/api/live", SomeRight(Read), live::answer).among(Questions),
+        post!("/api/alerts/actions", Right(Write, actions::TOPIC), actions::answer)
+            .among(Questions),
+        post!("/api/forget", SomeRight(Write), forget::answer).among(Questions),
+        post!("/metrics/{*topic}", SomeRight(Write), own::answer).among(Questions),
+        get!("/cluster", Account, cluster::status),
+        post!("/cluster/add", admin, cluster::add).among(Orders),
+        post!("/cluster/remove", admin, cluster::remove).among(Orders),
+        post!("/cluster/replace", admin, cluster::replace).among(Orders),
+        post!("/cluster/transfer-leader", admin, cluster::transfer_leader).among(Orders),
+        post!("/fault", admin, cluster::fault).among(Orders),
+        post!("/oauth/token", Login, oauth::token),
+        post!("/auth/login", Login, login::with_password).among(Logins),
+        post!("/auth/link", Login, login::with_link).among(Logins),
+        post!("/auth/password", Login, login::change_password).among(Logins),
+        get!("/auth/me", Account, sessions::me),
+        post!("/auth/logout", Account, sessions::log_out).among(Accounts),
+        get!("/auth/sessions", Account, sessions::list).among(Accounts),
+        delete!("/auth/sessions/{id}", Account, sessions::end).among(Accounts),
+        post!("/auth/links", manager, accounts::link).among(Accounts),
+        post!("/auth/register", manager, accounts::register).among(Accounts),
+        get!("/auth/users", manager, accounts::list_users).among(Accounts),
+        patch!("/auth/users/{name}", manager, accounts::edit_user).among(Accounts),
+        delete!("/auth/users/{name}", manager, accounts::delete_user).among(Accounts),
+        post!("/auth/keys", manager, accounts::create_key).among(Accounts),
+        get!("/auth/keys", manager, accounts::list_keys).among(Accounts),
+        get!("/auth/keys/{id}", manager, accounts::reveal_key).among(Accounts),
+        patch!("/auth/keys/{id}", manager, accounts::edit_key).among(Accounts),
+        delete!("/auth/keys/{id}", manager, accounts::delete_key).among(Accounts),
     ]
 }
 
@@ -88,7 +108,7 @@ pub fn routes() -> Vec<Route> {
 pub(super) fn router(shared: &Shared, wanted: impl Fn(&str) -> bool) -> Router {
     let rows = routes().into_iter().filter(|route| wanted(route.path));
     let router = rows.fold(Router::new(), |router, route| {
-        let Route { method, path, needs, turn, handler } = route;
+        let Route { method, path, needs, turn, handler, .. } = route;
         if needs == Needs::Nothing {
             return router.route(path, handler);
         }
@@ -104,26 +124,4 @@ impl Route {
     fn among(self, turn: Turn) -> Self {
         Self { turn: Some(turn), ..self }
     }
-}
-
-macro_rules! method {
-    ($name:ident, $method:literal) => {
-        fn $name<T: 'static>(
-            path: &'static str,
-            needs: Needs,
-            handler: impl Handler<T, Shared>,
-        ) -> Route {
-            Route { method: $method, path, needs, turn: None, handler: routing::$name(handler) }
-        }
-    };
-}
-
-method!(get, "GET");
-method!(post, "POST");
-method!(patch, "PATCH");
-method!(delete, "DELETE");
-
-/// Replies with the OpenAPI description of the routes.
-async fn description() -> impl IntoResponse {
-    ([(CONTENT_TYPE, "application/json")], include_str!("openapi.json"))
 }

@@ -8,13 +8,13 @@ use aklight_common::topic::check_topic;
 use axum::Json;
 use axum::body::Bytes;
 use axum::http::HeaderMap;
-use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use utoipa::ToSchema;
 
 use super::{Moment, Visitor};
-use crate::doors::http::body::read_json;
+use crate::doors::http::body::{Done, read_json};
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::Severity;
 
 pub(crate) const TOPIC: &str = "actions/alerts";
 const KEY: &[u8] = b"alerts";
@@ -25,7 +25,7 @@ const RULE_BYTES_MAX: usize = 64;
 /// The user name that is stored with an action on an open broker, if the request names no user.
 const SOMEBODY: &str = "page";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Deed {
     Acknowledge,
@@ -36,26 +36,37 @@ enum Deed {
     RemoveRule,
 }
 
-/// The body of the request. With the field `ts` added, it is also the payload of the record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// An action on alerts. With the field `ts` added, it is also the payload of the record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Action {
     #[serde(skip_deserializing)]
     ts: u64,
+    #[schema(inline)]
     action: Deed,
+    /// The name of a rule, or `+` for all rules.
+    #[schema(example = "+")]
     rule: String,
+    /// A pattern of the samples' topics.
+    #[schema(example = "metrics/#")]
     r#match: String,
+    /// The user's name. The default is `page`. A closed broker stores the name of the caller's account instead.
     #[serde(default = "somebody")]
     by: String,
+    /// The end of a mute, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
     until: Option<Moment>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// The condition of a rule that is added, as in `> 80`.
     #[serde(skip_serializing_if = "Option::is_none")]
     fire: Option<String>,
+    /// How long the condition must hold, as in `5m`.
     #[serde(skip_serializing_if = "Option::is_none")]
     r#for: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Severity>)]
     severity: Option<String>,
 }
 
@@ -133,11 +144,16 @@ impl Action {
     }
 }
 
+/// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test message.
+///
+/// The action is stored as a record of `actions/alerts`.
+#[utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
+    responses((status = 200, description = "Done", body = Done)))]
 pub(crate) async fn answer(
     Visitor(store): Visitor,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Problem> {
+) -> Result<Json<Done>, Problem> {
     let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
     action.check()?;
@@ -148,7 +164,7 @@ pub(crate) async fn answer(
     }
     let payload = serde_json::to_vec(&action).map_err(|e| Problem::nonsense(e.to_string()))?;
     store.write(TOPIC, KEY, &payload).await?;
-    Ok(Json(json!({ "done": action.told() })).into_response())
+    Ok(Done::json(action.told()))
 }
 
 #[cfg(test)]

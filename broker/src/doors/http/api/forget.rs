@@ -9,16 +9,16 @@ use aklight_store::{Change, StoreError};
 use axum::Json;
 use axum::body::Bytes;
 use axum::http::HeaderMap;
-use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::json;
+use utoipa::ToSchema;
 
 use super::Visitor;
-use crate::doors::http::body::read_json;
+use crate::doors::http::body::{Done, read_json};
 use crate::doors::http::problem::Problem;
 
-/// The body of the request: `{"producer": "…"}` or `{"consumer": "…"}`.
-#[derive(Debug, Deserialize)]
+/// Either `{"producer": "…"}` or `{"consumer": "…"}`.
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 enum Forget {
     /// A machine, by the name of its producer.
@@ -27,11 +27,17 @@ enum Forget {
     Consumer(String),
 }
 
+/// Hides a machine or a consumer that has stopped, until it sends again.
+///
+/// The request is stored as a record of `info/docker/{producer}` or `consumers/{consumer}`.
+#[utoipa::path(post, path = "/api/forget", request_body = Forget,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The consumer cannot be forgotten now")))]
 pub(crate) async fn answer(
     Visitor(store): Visitor,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Problem> {
+) -> Result<Json<Done>, Problem> {
     let forget: Forget = read_json(&headers, &body)?;
     let (Forget::Producer(name) | Forget::Consumer(name)) = &forget;
     check_client_id(name.as_bytes())
@@ -67,5 +73,5 @@ pub(crate) async fn answer(
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let own = Pattern::new(&own).map_err(|error| Problem::nonsense(error.to_string()))?;
     store.write_after(&own, &topic, key.as_bytes(), word.to_string().as_bytes()).await?;
-    Ok(Json(json!({ "done": format!("forgotten: {name}") })).into_response())
+    Ok(Done::json(format!("forgotten: {name}")))
 }

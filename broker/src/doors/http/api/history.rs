@@ -10,9 +10,11 @@ use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::json;
+use utoipa::IntoParams;
 
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::History;
 
 /// The length of the time range in milliseconds, if the request does not contain `from`.
 const SPAN_MS: u64 = 5 * 60_000;
@@ -30,17 +32,37 @@ const FIELDS_MAX: usize = 16;
 /// megabytes, both in memory and as JSON.
 const STEPS_MAX: u64 = 200_000;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct HistoryQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
+    /// The beginning, in Unix milliseconds. The default is five minutes before the end.
+    #[param(value_type = Option<u64>)]
     from: Option<Moment>,
+    /// The end, in Unix milliseconds. The default is now.
+    #[param(value_type = Option<u64>)]
     to: Option<Moment>,
+    /// The maximum number of steps.
+    #[param(minimum = 1, maximum = 1000, default = 289)]
     points: Option<u64>,
+    /// At most 16 fields of the payload, with commas between them.
+    #[param(default = "value")]
     fields: Option<String>,
+    /// How many milliseconds the clock of the records' times is behind the broker's clock. Negative if it is ahead.
+    #[param(default = 0)]
     behind: Option<i64>,
 }
 
+/// Returns values over time, reduced to steps.
+///
+/// Up to 15 minutes are read from samples. A longer range is read from the longest rollup that is no longer than a
+/// step: a minute, five minutes, or an hour (`rollup/30d`). Steps are whole multiples of the rollup, and begin where
+/// it does. Hours are kept for 30 days, and everything else as long as the log.
+#[utoipa::path(get, path = "/api/history", params(HistoryQuery),
+    responses((status = 200, description = "A series for each topic and field", body = History)))]
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,

@@ -14,21 +14,33 @@ use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
+use utoipa::IntoParams;
 
 use super::shown::{Listing, put_record};
 use super::{ANSWER_BYTES_MAX, Api, Asked, Moment, Patterns, Visitor, parameters};
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::Records;
 
 /// The number of topics whose records are read in one step.
 const TOGETHER: usize = 1000;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct LastQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
+    /// Only topics that have a record since this time, in Unix milliseconds.
+    #[param(value_type = Option<u64>)]
     from: Option<Moment>,
+    /// The maximum number of topics that match the other parameters. Those with the newest records are returned.
     limit: Option<usize>,
+    /// Only records whose payload has a text in a field, as in `state=firing`.
+    #[param(value_type = Option<String>)]
     r#where: Option<Where>,
+    /// Patterns of topics to leave out.
+    #[param(value_type = Option<String>)]
     except: Option<Patterns>,
 }
 
@@ -56,6 +68,9 @@ impl Where {
     }
 }
 
+/// Returns the newest record of each topic, ordered by topic.
+#[utoipa::path(get, path = "/api/last", params(LastQuery),
+    responses((status = 200, description = "The records", body = Records)))]
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use utoipa::IntoParams;
 
 use super::shown::Listing;
 use super::{Api, Asked, Patterns, Visitor, parameters};
@@ -49,12 +50,20 @@ const ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// requesting the current state.
 const BEHIND_MAX: u64 = 50_000;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct LiveQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
 }
 
+/// Sends records as they are committed, as server-sent events.
+///
+/// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `cut`.
+#[utoipa::path(get, path = "/api/live", params(LiveQuery),
+    responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,

@@ -12,8 +12,14 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::Visitor;
+use crate::doors::http::body::Done;
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::Sample;
 
+/// Stores a number of your own under `metrics/{topic}`.
+#[utoipa::path(post, path = "/metrics/{topic}", request_body = Sample,
+    params(("topic" = String, Path, description = "Levels with `/` between them", example = "shop/orders")),
+    responses((status = 200, description = "Done", body = Done)))]
 pub(crate) async fn answer(
     Visitor(store): Visitor,
     Path(name): Path<String>,
@@ -27,7 +33,7 @@ pub(crate) async fn answer(
     })?;
     store.write(&topic, topic.as_bytes(), sample.to_string().as_bytes()).await?;
     // The reply ends with a line break, because people read it in a terminal.
-    let done = json!({ "done": format!("stored: {topic} is {}", sample["value"]) });
+    let done = json!(*Done::json(format!("stored: {topic} is {}", sample["value"])));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
 }
 

@@ -19,10 +19,12 @@ use aklight_store::Access;
 use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
+use utoipa::IntoParams;
 
 use super::shown::{Listing, put_record};
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::Records;
 
 /// The maximum number of records in a reply. A request without `limit` gets at most `LIMIT_DEFAULT` records.
 const LIMIT_MAX: usize = 1000;
@@ -40,13 +42,24 @@ const BACK_US: u64 = 24 * 3600 * 1_000_000;
 /// second.
 const READ_BYTES_MAX: usize = 64 << 20;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct RecordsQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
+    /// The beginning, in Unix milliseconds. The default is a day before the end.
+    #[param(value_type = Option<u64>)]
     from: Option<Moment>,
+    /// The end, in Unix milliseconds. The default is now.
+    #[param(value_type = Option<u64>)]
     to: Option<Moment>,
+    /// The maximum number of records.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<usize>,
+    /// Only records that are older than this position, which is the value of `next` in another answer.
+    #[param(value_type = Option<String>)]
     before: Option<RecordPosition>,
 }
 
@@ -75,6 +88,9 @@ impl TryFrom<String> for RecordPosition {
     }
 }
 
+/// Returns the records of a time range, the newest first.
+#[utoipa::path(get, path = "/api/records", params(RecordsQuery),
+    responses((status = 200, description = "The records", body = Records)))]
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,

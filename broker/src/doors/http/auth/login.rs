@@ -8,37 +8,44 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use utoipa::ToSchema;
 
-use super::{done, token_for};
+use super::{Token, token_for};
 use crate::doors::http::Shared;
-use crate::doors::http::body::read_secret_json;
+use crate::doors::http::body::{Done, read_secret_json};
 use crate::doors::http::credential::set_cookie;
 use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Login {
     username: String,
     password: String,
+    /// Whether to open a session and set its cookie.
     #[serde(default)]
     session: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Link {
+    /// What follows `#login=` in the link.
     token: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewPassword {
     username: String,
     password: String,
+    #[schema(min_length = 8, max_length = 256)]
     new_password: String,
 }
 
+/// Logs a user in with a password.
+#[utoipa::path(post, path = "/auth/login", request_body = Login,
+    responses((status = 200, description = "A token. With `session`, also the cookie", body = Token)))]
 pub(crate) async fn with_password(
     State(shared): State<Shared>,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -57,6 +64,9 @@ pub(crate) async fn with_password(
     Ok((set_cookie(store, Some(&token), shared.is_https(&lease)), answer).into_response())
 }
 
+/// Uses up a login link.
+#[utoipa::path(post, path = "/auth/link", request_body = Link,
+    responses((status = 200, description = "A token, and the cookie of a new session", body = Token)))]
 pub(crate) async fn with_link(
     State(shared): State<Shared>,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -70,6 +80,10 @@ pub(crate) async fn with_link(
     Ok((cookie, token_for(&caller)?).into_response())
 }
 
+/// Changes a user's own password, and ends the user's sessions and tokens.
+#[utoipa::path(post, path = "/auth/password", request_body = NewPassword,
+    responses((status = 200, description = "Done", body = Done),
+        (status = 409, description = "The account cannot be changed in this way, or not now")))]
 pub(crate) async fn change_password(
     State(shared): State<Shared>,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -81,5 +95,6 @@ pub(crate) async fn change_password(
     let store = shared.store()?;
     let caller = store.log_in(lease.from(), &username, &password).await?;
     store.access(caller).set_own_password(new_password).await?;
-    Ok(done("the password is changed, and all sessions are ended: log in again").into_response())
+    Ok(Done::json("the password is changed, and all sessions are ended: log in again")
+        .into_response())
 }

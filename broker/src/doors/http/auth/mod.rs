@@ -14,14 +14,22 @@ pub(super) mod sessions;
 
 use aklight_auth::{ACCESS_SECONDS, Caller, Denial};
 use axum::Json;
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-/// Returns a new access token for a caller, in the form of RFC 6749, section 5.1.
-fn token_for(caller: &Caller) -> Result<Json<Value>, Denial> {
-    let token = caller.access_token()?;
-    Ok(Json(json!({ "access_token": token, "token_type": "Bearer", "expires_in": ACCESS_SECONDS })))
+/// An access token, in the form of RFC 6749, section 5.1.
+#[derive(Serialize, ToSchema)]
+struct Token {
+    /// A JWT.
+    access_token: String,
+    /// Always `Bearer`.
+    token_type: &'static str,
+    /// The seconds for which the token is valid.
+    expires_in: u64,
 }
 
-fn done(text: &str) -> Json<Value> {
-    Json(json!({ "done": text }))
+/// Returns a new access token for a caller.
+fn token_for(caller: &Caller) -> Result<Json<Token>, Denial> {
+    let access_token = caller.access_token()?;
+    Ok(Json(Token { access_token, token_type: "Bearer", expires_in: ACCESS_SECONDS }))
 }

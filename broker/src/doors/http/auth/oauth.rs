@@ -11,14 +11,33 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
-use serde_json::json;
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use super::token_for;
+use super::{Token, token_for};
 use crate::doors::http::Shared;
 use crate::doors::http::credential::Authorization;
 use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
+use crate::doors::http::schemas::TokenRequest;
 
+/// An error, as in RFC 6749, section 5.2.
+#[derive(Serialize, ToSchema)]
+struct OAuthError {
+    error: &'static str,
+    error_description: String,
+}
+
+/// Exchanges a key for an access token (RFC 6749, client credentials).
+///
+/// The key is sent as HTTP Basic, or in the form.
+#[utoipa::path(post, path = "/oauth/token",
+    request_body(content = TokenRequest, content_type = "application/x-www-form-urlencoded"),
+    responses((status = 200, description = "A token", body = Token),
+        (status = 400, description = "The form is not valid", body = OAuthError),
+        (status = 401, description = "The key is missing or not valid", body = OAuthError),
+        (status = 429, description = "The key has reached a limit", body = OAuthError),
+        (status = 503, description = "Try again", body = OAuthError)))]
 pub(crate) async fn token(
     State(shared): State<Shared>,
     ConnectInfo(lease): ConnectInfo<Lease>,
@@ -69,8 +88,8 @@ fn refusal(denial: Denial, is_basic: bool) -> Response {
     answer
 }
 
-fn error(code: &str, problem: &Problem) -> Response {
-    problem.with_body(Json(json!({ "error": code, "error_description": problem.text })))
+fn error(code: &'static str, problem: &Problem) -> Response {
+    problem.with_body(Json(OAuthError { error: code, error_description: problem.text.clone() }))
 }
 
 /// Decodes a value of a form.

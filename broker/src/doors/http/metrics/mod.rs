@@ -96,6 +96,12 @@ impl Metrics {
     }
 }
 
+/// Returns metrics for Prometheus.
+///
+/// The reply has the broker's own numbers, if the caller has the right `read #`. It also has the newest values of the
+/// containers that the caller may read, under the names that `--metric-names` selects.
+#[utoipa::path(get, path = "/metrics",
+    responses((status = 200, description = "Prometheus text, version 0.0.4", body = String)))]
 pub(super) async fn answer(
     State(shared): State<Shared>,
     Visitor(store): Visitor,

@@ -1,0 +1,142 @@
+//! Describes for OpenAPI the JSON that has no type of its own in this door.
+//!
+//! Such JSON is written by hand for speed, or comes from a crate that does not know OpenAPI. All other schemas are
+//! derived from the types that handlers read and write. The comments in this file are shown to users. `.ci/openapi`
+//! compares these schemas with the replies of a broker.
+
+#![expect(dead_code, reason = "these types describe JSON, and no value of them is made")]
+
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+#[derive(ToSchema)]
+struct Record {
+    topic: String,
+    /// When a broker received the record, in Unix milliseconds.
+    time: u64,
+    /// The payload as JSON, or as a text if it is not JSON.
+    payload: Value,
+    /// Pairs of a name and a value. Left out if there are none.
+    #[schema(nullable = false)]
+    headers: Option<Vec<Vec<String>>>,
+}
+
+#[derive(ToSchema)]
+pub(super) struct Records {
+    /// The broker's time, in Unix milliseconds.
+    now: u64,
+    /// The number of records that did not fit into the answer.
+    left_out: u64,
+    records: Vec<Record>,
+    /// Only from `/api/records`: false if the search ended early, because a request may read only so much.
+    #[schema(nullable = false)]
+    whole: Option<bool>,
+    /// Only from `/api/records`: if there may be older records, the value to give as `before`.
+    next: Option<String>,
+}
+
+/// Times are Unix milliseconds.
+#[derive(ToSchema)]
+pub(super) struct History {
+    now: u64,
+    from: u64,
+    to: u64,
+    /// The length of a step, in milliseconds.
+    step: u64,
+    series: Vec<Series>,
+}
+
+#[derive(ToSchema)]
+struct Series {
+    topic: String,
+    field: String,
+    #[schema(required)]
+    unit: Option<String>,
+    #[schema(inline)]
+    source: Source,
+    /// For each step: where it begins, and the mean, the least and the greatest value.
+    points: Vec<(u64, f64, f64, f64)>,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+enum Source {
+    Samples,
+    #[schema(rename = "rollup/1m")]
+    Minutes,
+    #[schema(rename = "rollup/5m")]
+    FiveMinutes,
+    #[schema(rename = "rollup/30d")]
+    Hours,
+    Sampled,
+}
+
+/// A number, or an object with a value. `ts` is its time in Unix milliseconds; the default is now.
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged)]
+pub(super) enum Sample {
+    Number(f64),
+    Object { value: f64, unit: Option<String>, ts: Option<u64> },
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+pub(super) enum Severity {
+    Info,
+    Warning,
+    Critical,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+pub(super) enum Kind {
+    User,
+    Key,
+}
+
+/// Roles (`admin`, `viewer`, `producer`, `consumer`) and rights, such as `write metrics/shop/#` or `producer web-*`.
+#[derive(ToSchema)]
+#[schema(examples(json!(["viewer", "write metrics/shop/#"])))]
+pub(super) struct Rights(Vec<String>);
+
+/// The limits of an account at each broker.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Limits {
+    #[schema(minimum = 1)]
+    requests_per_second: Option<u32>,
+    #[schema(minimum = 1)]
+    bytes_per_second: Option<u32>,
+    #[schema(minimum = 1)]
+    connections: Option<u32>,
+}
+
+/// A login of a browser. Times are Unix seconds.
+#[derive(ToSchema)]
+pub(super) struct Session {
+    id: String,
+    /// The name of the account.
+    name: String,
+    /// The address from which the account logged in.
+    from: String,
+    since: u64,
+    until: u64,
+}
+
+#[derive(ToSchema)]
+pub(super) struct TokenRequest {
+    #[schema(inline)]
+    grant_type: GrantType,
+    /// The id of a key.
+    #[schema(nullable = false)]
+    client_id: Option<String>,
+    #[schema(nullable = false)]
+    client_secret: Option<String>,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+enum GrantType {
+    ClientCredentials,
+}
