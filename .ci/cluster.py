@@ -1,4 +1,6 @@
 """A cluster of three real brokers, and a connection to one of them, for the scripts that break one."""
+import base64
+import hmac
 import os
 import signal
 import socket
@@ -8,6 +10,18 @@ import time
 from ports import free_ports
 
 PATIENCE = 60
+
+
+def new_secret(path):
+    """Writes a secret, and returns the key `root` as auth/src/secret.rs derives it."""
+    secret = os.urandom(32)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        file.write(base64.b64encode(secret) + b"\n")
+    key = b"aklight cluster secret 1"
+    # The two steps of HKDF, and then the key's generation and id.
+    for message in (secret, b"keys\x01", bytes(8) + b"root"):
+        key = hmac.digest(key, message, "sha256")
+    return "root." + base64.urlsafe_b64encode(key[:30]).decode()
 
 
 class Connection:
@@ -33,14 +47,11 @@ class Connection:
 
 
 class Cluster:
-    """Three brokers on loopback, with their folders and logs in `folder`."""
+    """Brokers on loopback, with their folders and logs in `folder`."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, brokers=3):
         self.folder = folder
-        ports = free_ports(9)
-        self.client = dict(zip((1, 2, 3), ports[0:3]))
-        self.http = dict(zip((1, 2, 3), ports[3:6]))
-        self.peer = dict(zip((1, 2, 3), ports[6:9]))
+        self.client, self.http, self.peer = (dict(enumerate(free_ports(brokers), 1)) for _ in range(3))
         self.processes = {}
         # The key that connections present. Open brokers accept any.
         self.key = None
@@ -93,4 +104,4 @@ class Cluster:
     def agrees(self):
         leaders = [self.leader(broker) for broker in self.client]
         alive = sum("|alive" in line for line in self.connect(1).listing("CLUSTER"))
-        return leaders[0] is not None and len(set(leaders)) == 1 and alive == 3
+        return leaders[0] is not None and len(set(leaders)) == 1 and alive == len(self.client)
