@@ -43,16 +43,19 @@ impl Dedup {
         self.ids.get(&(queue, hash(dedup))).copied()
     }
 
-    /// Whether the oldest id would be forgotten at this time. A time far before it comes from a corrected clock.
-    pub fn has_old(&self, time_ms: u64) -> bool {
-        self.uses.front().is_some_and(|(_, used_ms, _)| used_ms.abs_diff(time_ms) >= DEDUP_MS)
+    /// Returns how many ids a record with this time would not make the table forget.
+    pub fn recent(&self, time_ms: u64) -> usize {
+        self.uses.len() - self.uses.partition_point(|used| is_old(used, time_ms))
     }
 
     pub fn forget_old(&mut self, time_ms: u64) {
-        while self.has_old(time_ms)
-            && let Some((key, ..)) = self.uses.pop_front()
-        {
+        while let Some((key, ..)) = self.uses.pop_front_if(|used| is_old(used, time_ms)) {
             self.ids.remove(&key);
         }
     }
+}
+
+/// Whether an id is too old to count. A time far before its use comes from a clock that was corrected.
+fn is_old((_, used_ms, _): &Use, time_ms: u64) -> bool {
+    used_ms.abs_diff(time_ms) >= DEDUP_MS
 }

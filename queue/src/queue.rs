@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::fact::{Fact, Ids, Removal};
 use crate::history::Histories;
 use crate::message::{Options, group_of, size};
-use crate::run::{Each, Moment, Move, Run, State, Turn};
+use crate::run::{Each, Moment, Move, Run, State, Turn, size_class};
 use crate::runs::{Limits, Runs};
 
 /// The maximum number of runs that the leader names in one fact of its own. The others follow in the next one.
@@ -132,8 +132,9 @@ impl Queue {
     }
 
     pub(crate) fn add(&mut self, id: u64, record: &Record<'_>, options: Options<'_>, now: Moment) {
-        let time_ms = record.time_us / 1000;
+        let (time_ms, bytes) = (record.time_us / 1000, size(record));
         let mut each = Each {
+            size_class: size_class(bytes),
             sent_s: time_ms / 1000,
             group: group_of(record.key),
             expires_ms: options.ttl_ms.map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
@@ -142,7 +143,7 @@ impl Queue {
         each.delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         each.start_timer(now);
         self.head.sent += 1;
-        self.runs.put(id, Run { at: id, count: 1, bytes: size(record), each });
+        self.runs.put(id, Run { at: id, count: 1, bytes, each });
     }
 
     /// Notes that the record of a message was written again at offset `at`.

@@ -8,9 +8,17 @@ use std::sync::Arc;
 use aklight_common::queue::QueueName;
 use serde::{Deserialize, Serialize};
 
-/// A run grows only while it has fewer bytes than this. A part of a run is assumed to have messages of the average
-/// size, and this limit bounds the error.
-const JOINED_BYTES_MAX: u32 = 1 << 20;
+/// A run grows only while it has fewer bytes than this, so that its size fits into a `u32`.
+const JOINED_BYTES_MAX: u32 = 1 << 30;
+
+/// Messages below this size may share a run, whatever their sizes are.
+const SMALL_BYTES: u32 = 1 << 10;
+
+/// Returns the class of a message's size. A part of a run is assumed to have messages of the run's average size, so a
+/// run must not mix large messages with small ones.
+pub(crate) fn size_class(bytes: u32) -> u8 {
+    bytes.max(SMALL_BYTES - 1).ilog2() as u8
+}
 
 /// The present time on the two clocks of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +63,7 @@ pub(crate) struct Each {
     /// The log time of their first attempt, or 0.
     pub first_taken_ms: u64,
     pub attempts: u32,
+    pub size_class: u8,
     pub state: State,
     #[serde(skip)]
     pub turn: Turn,

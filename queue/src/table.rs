@@ -163,7 +163,7 @@ impl Table {
                 + queue.settings().labels_bytes()
         };
         // Only a new record makes the table forget old ids, so they must not keep that record out.
-        let ids = if self.dedup.has_old(now.log_ms) { 0 } else { self.dedup.uses.len() };
+        let ids = self.dedup.recent(now.log_ms);
         self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
     }
 

@@ -217,6 +217,15 @@ fn workers_hold_a_limited_number_of_messages() {
 }
 
 #[test]
+fn a_large_message_keeps_its_size_when_small_ones_beside_it_are_finished() {
+    let mut world = with(&[""; 100]);
+    world.append(Topic::Messages, "", vec![0; 1 << 20], ExtrasBuf::default());
+    assert_eq!(world.take(100), "0-99.1");
+    world.done("0-99.1");
+    assert_eq!(world.table.bytes(), (1 << 20) + 64);
+}
+
+#[test]
 fn settings_replace_only_those_that_their_writer_has_seen() {
     let mut world = World::default();
     let mut set = |hold_ms, after| {

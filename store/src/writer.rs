@@ -184,6 +184,19 @@ impl Writer {
         added
     }
 
+    /// Adds a message that a redrive moves, even if its new queue is full. Two full queues that wait for each other's
+    /// room would otherwise never move a message. The old queue frees as much as the new one takes.
+    pub(crate) fn add_beyond_limit(
+        &mut self,
+        to: &QueueName,
+        record: &Record<'_>,
+    ) -> Result<(), StoreError> {
+        let partition = self.store.partitions.of_queue(to.as_str())?.id;
+        self.add_to(partition, record)?;
+        self.batches[partition.0 as usize].has_messages = true;
+        Ok(())
+    }
+
     fn destination(&self, topic: &str) -> Result<Destination, StoreError> {
         let name = QueueName::check(&topic.as_bytes()[TOPIC_PREFIX.len()..]).map_err(|error| {
             StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))

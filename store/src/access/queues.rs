@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use aklight_auth::{Permission, Rights};
 use aklight_common::queue::{
-    DELAY_MS_MAX, HOLD_MS_MAX, QueueName, QueueView, REASON_BYTES_MAX, RECEIVE_MAX, Receipt,
-    Settings, WAIT_MS_MAX,
+    DELAY_MS_MAX, HOLD_MS_MAX, IN_HAND_MAX, QueueName, QueueView, REASON_BYTES_MAX, RECEIVE_MAX,
+    Receipt, Settings, WAIT_MS_MAX,
 };
 use aklight_common::record::{Extras, Record};
 use aklight_common::{Offset, Pattern};
@@ -388,8 +388,12 @@ impl Queue {
         fact: impl FnOnce(Vec<Receipt>) -> Fact,
     ) -> Result<Vec<bool>, StoreError> {
         self.check_work("work on")?;
-        if receipts.len() > RECEIVE_MAX as usize {
-            return Err(StoreError::Invalid(format!("name at most {RECEIVE_MAX} receipts")));
+        // Every copy of the partition looks at each message that the fact names.
+        let messages = receipts.iter().map(|receipt| u64::from(receipt.count)).sum::<u64>();
+        if receipts.len() > RECEIVE_MAX as usize || messages > IN_HAND_MAX {
+            let text =
+                format!("name at most {RECEIVE_MAX} receipts, for at most {IN_HAND_MAX} messages");
+            return Err(StoreError::Invalid(text));
         }
         let fact = fact(receipts.to_vec());
         if receipts.is_empty() || !self.exists().await? {

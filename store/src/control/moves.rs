@@ -81,10 +81,14 @@ async fn move_some(
         let (Some(moving), Ok(())) = (&piece.moving, &added) else { return };
         let notes = if moving.dead { notes(partition, queue, piece, id) } else { Vec::new() };
         let extras = moved_headers(record.extras, &notes);
-        let topic = target(queue, moving, record).topic();
+        let to = target(queue, moving, record);
+        let topic = to.topic();
         let once = Some(Once { producer: &producer, sequence: moving.sequence(id) });
-        added =
-            writer.add(&Record { topic: &topic, once, extras: extras.get(), ..*record }).map(drop);
+        let record = Record { topic: &topic, once, extras: extras.get(), ..*record };
+        added = match moving.dead {
+            true => writer.add(&record).map(drop),
+            false => writer.add_beyond_limit(&to, &record),
+        };
         if added.is_ok() {
             Ids(id, 1).add_to(&mut messages);
         }

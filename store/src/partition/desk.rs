@@ -218,13 +218,13 @@ impl Desk {
         let pieces = self.table().get(queue.as_str()).map(|queue| queue.held(&receipts));
         let grant = Grant { pieces: pieces.unwrap_or_default(), hold_ms };
         if waiter.answer.send(Ok(grant)).is_err() {
-            self.give_back(queue, receipts, "the worker left before it got the message");
+            self.give_back(queue, receipts, 0, "the worker left before it got the message");
         }
     }
 
     /// Returns messages that have not reached their worker.
-    pub fn give_back(&self, queue: QueueName, messages: Vec<Receipt>, reason: &str) {
-        let fact = Fact::Back { messages, delay_ms: 0, reason: reason.to_owned() };
+    pub fn give_back(&self, queue: QueueName, messages: Vec<Receipt>, delay_ms: u32, reason: &str) {
+        let fact = Fact::Back { messages, delay_ms, reason: reason.to_owned() };
         // Nobody waits for the result. If the fact is not written, the visibility timeout returns the messages.
         drop(self.submit(queue, Work::Fact(fact)));
     }

@@ -26,6 +26,10 @@ pub async fn read(
     let mut wanted = Places { pieces, used: 0 };
     let mut lost = Vec::new();
     while let Some((_, id, from)) = wanted.first() {
+        if from >= partition.end().0 {
+            // The table learns of a record a moment before readers may see it.
+            partition.reach(Offset(from + 1)).await;
+        }
         let batches = match reader::read_one(partition, Offset(from)) {
             Err(StoreError::Gap(_)) => Vec::new(),
             read => read?,

@@ -5,7 +5,7 @@
 
 use aklight_common::queue::{QueueName, Receipt};
 use aklight_common::record::{BodyBuilder, Record};
-use aklight_queue::carried_headers;
+use aklight_queue::{carried_headers, size};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -20,6 +20,10 @@ use crate::replication::{PeerError, Role};
 
 /// About this many bytes of messages are carried forward in one batch. Workers wait while it is written.
 const CARRIED_BYTES: u64 = 1 << 20;
+
+/// Messages that cannot be read wait this long. The broker repairs its log meanwhile, and they would otherwise use up
+/// their attempts.
+const UNREAD_DELAY_MS: u32 = 15_000;
 
 /// Answers the request of another broker.
 ///
@@ -93,7 +97,8 @@ async fn receive(
         let grant = granted.await.map_err(|_| interrupted())??;
         let tasks = collect(partition, &queue, &grant).await.inspect_err(|_| {
             let receipts = grant.pieces.iter().map(|piece| piece.receipt).collect();
-            desk.give_back(queue.clone(), receipts, "the broker could not read the message");
+            let reason = "the broker could not read the message";
+            desk.give_back(queue.clone(), receipts, UNREAD_DELAY_MS, reason);
         })?;
         if !tasks.is_empty() || Instant::now() >= until {
             return Ok(tasks);
@@ -130,9 +135,17 @@ async fn carry(partition: &Partition, below: u64) -> Result<Written, StoreError>
         (!pieces.is_empty()).then(|| (queue.name().clone(), pieces))
     });
     let Some((queue, pieces)) = found else { return Ok(Written::default()) };
-    let mut records = Vec::new();
+    let (mut records, mut bytes) = (Vec::new(), 0);
     let reading = read(partition, &queue, &pieces, |_, id, record| {
-        records.push((record.key.to_vec(), record.payload.to_vec(), carried_headers(id, record)));
+        // The table only estimates sizes. The messages that are left out follow in the next batch.
+        if bytes < CARRIED_BYTES {
+            bytes += u64::from(size(record));
+            records.push((
+                record.key.to_vec(),
+                record.payload.to_vec(),
+                carried_headers(id, record),
+            ));
+        }
     });
     reading.await?;
     write(partition, queue, Work::Carry(records)).await?;
