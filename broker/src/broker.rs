@@ -126,7 +126,7 @@ impl Broker {
             stopping.clone(),
             opening.gate.clone(),
         );
-        let admin = http::serve(http_listener, acceptor.clone(), http_door, clock.clone());
+        let admin = http::serve(http_listener, acceptor.clone(), http_door.clone(), clock.clone());
         let admin = tokio::spawn(admin.map(Ok));
         let faults = Arc::new(Faults::new(config.allow_faults));
         let door = Arc::new(Door::new(config.store.broker, faults));
@@ -162,6 +162,7 @@ impl Broker {
         let partitions = node.store().partitions();
         let others = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
         let connections_max = allow_files(limits.connections_max, others, &events);
+        http_door.allow_messaging(spare_files(connections_max as u64 + others));
         // This cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
@@ -337,6 +338,15 @@ fn segments_max(config: &StoreConfig) -> u64 {
     let bytes = config.retention.bytes.unwrap_or(UNLIMITED);
     // The `+ 2` counts the segment that is being written, and the segment that retention is about to delete.
     bytes / config.log.segment_bytes + 2
+}
+
+/// Raises the limit of open files for the clients of messages over HTTP, as far as the system allows. Returns the number
+/// of files that remain for them besides the `needed` ones.
+fn spare_files(needed: u64) -> usize {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
+    let raised = (needed + http::MESSAGING_MAX as u64).min(hard).max(soft);
+    let soft = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
+    soft.saturating_sub(needed).min(http::MESSAGING_MAX as u64) as usize
 }
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of

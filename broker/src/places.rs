@@ -20,7 +20,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ const PRODUCER_PATIENCE: u64 = 3;
 
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
 pub struct Places {
-    max: usize,
+    max: AtomicUsize,
     /// How long a connection must have been idle before it may be closed to make room for a new one.
     quiet_us: u64,
     /// Whether the idle connections of the address with the most places are replaced first.
@@ -88,6 +88,7 @@ impl Places {
     #[must_use]
     pub fn new(max: usize, quiet: Duration, clock: SharedClock) -> Arc<Self> {
         let quiet_us = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);
+        let max = AtomicUsize::new(max);
         Arc::new(Self { max, quiet_us, is_by_address: false, clock, state: Mutex::default() })
     }
 
@@ -96,7 +97,19 @@ impl Places {
     /// send its credential.
     #[must_use]
     pub fn for_strangers(max: usize, clock: SharedClock) -> Arc<Self> {
+        let max = AtomicUsize::new(max);
         Arc::new(Self { max, quiet_us: 0, is_by_address: true, clock, state: Mutex::default() })
+    }
+
+    /// Returns the number of places.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.max.load(Ordering::Relaxed)
+    }
+
+    /// Changes the number of places. Connections that have a place keep it.
+    pub fn set_limit(&self, max: usize) {
+        self.max.store(max, Ordering::Relaxed);
     }
 
     /// Returns a connection slot (a place) for a client with the address `from`. Returns `None` if all slots are taken
@@ -105,7 +118,7 @@ impl Places {
         let from = network(from);
         let now_us = self.clock.monotonic_us();
         let mut state = self.state.lock();
-        if state.seats.len() >= self.max {
+        if state.seats.len() >= self.limit() {
             if state.refused.is_some_and(|(last, until_us)| last == from && now_us < until_us) {
                 return None;
             }

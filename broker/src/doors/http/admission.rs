@@ -45,6 +45,8 @@ pub enum Needs {
     Account,
     /// This permission for any topic. The store decides about the topics of the request.
     SomeRight(Permission),
+    /// One of these permissions, for any topic or queue. The store decides about those of the request.
+    SomeRightOf(&'static [Permission]),
     /// This permission for all topics of a pattern.
     Right(Permission, &'static str),
 }
@@ -73,10 +75,11 @@ pub(super) async fn enter(
             entrance.shared.turns.run(entrance.turn, &lease, answer).await
         }
         Err(problem) => {
-            drop(timeout(DISCARD_WAIT, body::read(&mut content)).await);
+            drop(timeout(DISCARD_WAIT, body::discard(content)).await);
             problem.into_response()
         }
     };
+    lease.release_body();
     // These answers depend on the caller, and some contain secrets.
     let headers = answer.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -105,8 +108,10 @@ impl Entrance {
         }
         let caller = self.identify(lease, head, content).await?;
         self.check_right(&caller)?;
+        let turns = &self.shared.turns;
+        turns.seat(self.turn, lease)?;
         lease.admit(&caller, &self.shared.known)?;
-        caller.request(body::read(content).await?.len() as u64)?;
+        caller.request(turns.read_body(self.turn, lease, content).await?.len() as u64)?;
         head.extensions.insert(caller);
         Ok(())
     }
@@ -136,7 +141,7 @@ impl Entrance {
             (Some(Authorization::Basic { id, secret }), None) => Credential::Key { id, secret },
             (Some(Authorization::Bearer(text)), _) => Credential::of(text),
             (Some(Authorization::Signed(fields)), _) => {
-                let bytes = body::read(content).await?;
+                let bytes = shared.turns.read_body(self.turn, lease, content).await?;
                 signature = credential::signature(fields, head, &bytes).inspect_err(refuse)?;
                 Credential::Signed(&signature)
             }
@@ -150,6 +155,12 @@ impl Entrance {
             Needs::SomeRight(permission) => {
                 let needs = format_args!("{permission} PATTERN");
                 caller.check(&self.action, needs, |rights| rights.has_some(permission))?
+            }
+            Needs::SomeRightOf(permissions) => {
+                let first = permissions.first().unwrap_or(&Permission::Admin);
+                caller.check(&self.action, format_args!("{first} PATTERN"), |rights| {
+                    permissions.iter().any(|permission| rights.has_some(*permission))
+                })?
             }
             Needs::Right(permission, topics) => {
                 caller.check(&self.action, format_args!("{permission} {topics}"), |rights| {

@@ -4,8 +4,9 @@
 //! browser sends JSON there only after a preflight request, which the broker does not answer.
 
 use axum::Json;
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::{HeaderMap, StatusCode, header};
+use futures_util::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
@@ -16,13 +17,40 @@ use super::problem::Problem;
 /// numbers, names and a reason text.
 const BODY_BYTES_MAX: usize = 4096;
 
+/// The maximum length of a body that holds messages. A message of 1 MiB fits even in Base64. axum's extractors have
+/// the same limit.
+pub(super) const MESSAGES_BYTES_MAX: usize = 2 << 20;
+
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
 pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
-    let bytes = to_bytes(std::mem::take(body), BODY_BYTES_MAX).await.map_err(|_| {
-        Problem::nonsense(format!("the body is longer than {BODY_BYTES_MAX} bytes or incomplete"))
-    })?;
+    read_up_to(body, BODY_BYTES_MAX).await
+}
+
+/// Like [`read`], for a body that holds messages.
+pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
+    read_up_to(body, MESSAGES_BYTES_MAX).await
+}
+
+async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
+    let refusal =
+        || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
+    // A body that is announced as too long stays unread, so that it can be discarded.
+    if body.size_hint().lower() > bytes_max as u64 {
+        return Err(refusal());
+    }
+    let bytes = to_bytes(std::mem::take(body), bytes_max).await.map_err(|_| refusal())?;
     *body = Body::from(bytes.clone());
     Ok(bytes)
+}
+
+/// Reads the body of a refused request without keeping it. The caller limits the time.
+pub(super) async fn discard(body: Body) {
+    let (mut pieces, mut bytes) = (body.into_data_stream(), 0);
+    while bytes <= 2 * MESSAGES_BYTES_MAX
+        && let Some(Ok(piece)) = pieces.next().await
+    {
+        bytes += piece.len();
+    }
 }
 
 /// Parses a body of JSON.

@@ -4,18 +4,22 @@
 //!
 //! - A new connection is one of at most [`STRANGERS_MAX`]. The connections of an open broker stay there.
 //! - A connection that has shown a valid credential moves to the [`KNOWN_MAX`] places of known callers.
-//! - An event stream moves to the [`STREAMS_MAX`] places of streams.
+//! - An event stream of the web page moves to the [`STREAMS_MAX`] places of streams.
+//! - A connection that sends, receives or follows messages ([`Turn::Messages`]) moves to the [`MESSAGING_MAX`] places
+//!   of such clients, and stays there.
 //!
 //! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
 //! reply.
 //!
 //! Only a few slow requests of each kind run at the same time ([`Turns`]). Even all kinds together cannot occupy
-//! all connections, so health checks are always answered.
+//! all connections, so health checks are always answered. Requests for messages take none of these turns, because
+//! thousands of them may wait at once.
 //!
-//! A connection is closed after [`CONNECTION_MAX`], even if it is active, unless it is an event stream. For
-//! an event stream, the time limit restarts with each byte that the client reads.
+//! A connection is closed after [`CONNECTION_MAX`], even if it is active. For an event stream and for a client of
+//! messages, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
+//! a request for messages, which has a time limit of its own.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,15 +29,17 @@ use std::time::Duration;
 
 use aklight_auth::{Caller, CountedConnection, Denial};
 use aklight_common::clock::SharedClock;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
+use super::body;
 use super::problem::Problem;
 use crate::places::{Noting, Place, Places};
 
@@ -47,8 +53,25 @@ pub(super) const KNOWN_MAX: usize = 256;
 /// The maximum number of event streams (`/api/live`) at once.
 pub(super) const STREAMS_MAX: usize = 32;
 
-/// The maximum number of HTTP connections at once, including event streams (`/api/live`).
-pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX;
+/// The maximum number of connections that send, receive or follow messages. It is enough for 10,000 event streams and
+/// some thousand workers that wait. Each takes about 10 KiB.
+pub const MESSAGING_MAX: usize = 16_384;
+
+/// The number of such connections that are allowed even if the system allows few open files.
+const MESSAGING_MIN: usize = 32;
+
+/// The number of open files that HTTP needs. Clients of messages can use up to [`MESSAGING_MAX`] further ones.
+pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX + MESSAGING_MIN;
+
+/// A body up to this length is read at once. It has room for ten messages of the usual size.
+const SHORT_BODY_BYTES: u64 = 8 << 10;
+
+/// The maximum number of longer bodies in memory. It exceeds [`STRANGERS_MAX`], because the body of a signed request is
+/// read before its sender is known.
+const LONG_BODIES_MAX: usize = 96;
+
+/// The time that a client gets to send a long body before another client may take its place.
+const LONG_BODY_MIN: Duration = Duration::from_secs(5);
 
 /// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
 pub(super) const HEAD_BYTES_MAX: usize = 8192;
@@ -86,14 +109,20 @@ struct Held {
     first: Arc<Place>,
     /// The place among those of known callers, once the connection has moved there.
     known: OnceLock<Arc<Place>>,
+    /// The place among those of clients of messages, once the connection has moved there.
+    messaging: OnceLock<Arc<Place>>,
+    /// The place of the present request's body, if the body is long.
+    long_body: Mutex<Option<Place>>,
     /// The account whose limit of connections this one counts towards. A proxy may use it for several in turn.
     counted: Mutex<Option<(String, CountedConnection)>>,
     is_stream: AtomicBool,
+    /// Whether a request for messages has begun, and no byte of its answer was written yet.
+    is_answer_due: AtomicBool,
 }
 
 impl Lease {
     fn place(&self) -> &Arc<Place> {
-        self.held.known.get().unwrap_or(&self.held.first)
+        self.held.messaging.get().or(self.held.known.get()).unwrap_or(&self.held.first)
     }
 
     /// Returns the address of the client.
@@ -105,28 +134,42 @@ impl Lease {
     /// of them are in use, the connection keeps the place that it has.
     pub(super) fn admit(&self, caller: &Caller, known: &Arc<Places>) -> Result<(), Denial> {
         let Some(name) = caller.account_name() else { return Ok(()) };
-        let Held { first, counted, .. } = &*self.held;
-        let mut counted = counted.lock();
+        let mut counted = self.held.counted.lock();
         if counted.as_ref().is_none_or(|(counted, _)| counted != name) {
             *counted = Some((name.to_owned(), caller.connect()?));
         }
-        if self.held.known.get().is_none()
-            && let Some(place) = known.take(self.from())
-        {
-            first.give_back();
-            // A connection that was evicted just now must end, because only a few evicted ones may be open.
-            if !first.lost().is_cancelled() {
-                place.serve(false);
-                self.held.known.get_or_init(|| Arc::new(place));
-            }
+        if Arc::ptr_eq(self.place(), &self.held.first) {
+            self.move_to(known, &self.held.known);
         }
         Ok(())
     }
 
+    /// Exchanges the connection's place for one of `places`, if there is one, and keeps that in `kept`.
+    fn move_to(&self, places: &Arc<Places>, kept: &OnceLock<Arc<Place>>) {
+        let Some(place) = places.take(self.from()) else { return };
+        self.place().give_back();
+        // A connection that was evicted just now must end, because only a few evicted ones may be open.
+        if !self.place().lost().is_cancelled() {
+            place.serve(false);
+            kept.get_or_init(|| Arc::new(place));
+        }
+    }
+
+    /// Turns the connection into an event stream that keeps its place. It does not count as idle any more, unless its
+    /// client stops reading.
+    pub(super) fn begin_stream(&self) {
+        self.held.is_stream.store(true, Ordering::Relaxed);
+    }
+
     /// Turns the connection into an event stream, which has a place of its own.
     pub(super) fn extend(&self) {
-        self.held.is_stream.store(true, Ordering::Relaxed);
+        self.begin_stream();
         self.place().give_back();
+    }
+
+    /// Releases the place of the request's body, when the request is answered or refused.
+    pub(super) fn release_body(&self) {
+        self.held.long_body.lock().take();
     }
 }
 
@@ -142,6 +185,9 @@ pub(super) enum Turn {
     Accounts,
     /// Logins with a password or a link. Every stranger can send them, so no other kind shares their turns.
     Logins,
+    /// Requests that send, receive or follow messages. They may wait for minutes and have bodies of up to
+    /// [`body::MESSAGES_BYTES_MAX`]. Only the number of their connections is limited.
+    Messages,
 }
 
 /// The maximum number of concurrent requests of each kind, in the order of [`Turn`].
@@ -153,11 +199,68 @@ const _: () = {
 };
 
 /// Limits how many requests of each kind run at the same time.
-pub(super) struct Turns([Arc<Places>; TURNS_MAX.len()]);
+pub(super) struct Turns {
+    kinds: [Arc<Places>; TURNS_MAX.len()],
+    messaging: Arc<Places>,
+    long_bodies: Arc<Places>,
+}
+
+fn busy() -> Problem {
+    Problem::passing("too many requests at the moment: try again, or ask another broker")
+}
 
 impl Turns {
     pub(super) fn new(clock: &SharedClock) -> Self {
-        Self(TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())))
+        Self {
+            kinds: TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())),
+            messaging: Places::new(MESSAGING_MIN, Duration::ZERO, clock.clone()),
+            long_bodies: Places::new(LONG_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
+        }
+    }
+
+    /// Lets clients of messages use `files` open files besides those of [`CONNECTIONS_MAX`].
+    pub(super) fn allow_messaging(&self, files: usize) {
+        self.messaging.set_limit((MESSAGING_MIN + files).min(MESSAGING_MAX));
+    }
+
+    /// Moves the connection of a request for messages to the places of such clients. Does nothing for other requests.
+    pub(super) fn seat(&self, turn: Option<Turn>, lease: &Lease) -> Result<(), Problem> {
+        let messaging = &lease.held.messaging;
+        if !matches!(turn, Some(Turn::Messages)) || messaging.get().is_some() {
+            return Ok(());
+        }
+        lease.move_to(&self.messaging, messaging);
+        messaging.get().map(drop).ok_or_else(|| {
+            Problem::passing(format!(
+                "this broker serves {} clients of messages over HTTP already: ask another broker; if that is fewer than {MESSAGING_MAX}, raise `ulimit -n`",
+                self.messaging.limit()
+            ))
+        })
+    }
+
+    /// Waits for the whole body of a request and returns it. `content` can be read again afterwards. A long body takes
+    /// a place until [`Lease::release_body`] is called.
+    pub(super) async fn read_body(
+        &self,
+        turn: Option<Turn>,
+        lease: &Lease,
+        content: &mut Body,
+    ) -> Result<Bytes, Problem> {
+        if !matches!(turn, Some(Turn::Messages)) {
+            return body::read(content).await;
+        }
+        let is_short = content.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
+        if is_short || lease.held.long_body.lock().is_some() {
+            return body::read_messages(content).await;
+        }
+        let place = timeout(TURN_WAIT, self.long_bodies.wait(lease.from())).await;
+        let place = place.map_err(|_| busy())?;
+        place.serve(false);
+        let bytes = place.lost().run_until_cancelled(body::read_messages(content)).await;
+        let bytes = bytes.ok_or_else(busy)??;
+        place.serve(true);
+        *lease.held.long_body.lock() = Some(place);
+        Ok(bytes)
     }
 
     /// Waits until the number of running requests of this kind is below its limit, and then answers the request. Its
@@ -168,33 +271,40 @@ impl Turns {
         lease: &Lease,
         answer: impl Future<Output = Response>,
     ) -> Response {
-        let Some(turn) = turn else { return answer.await };
-        let busy = || {
-            Problem::passing("too many requests at the moment: try again, or ask another broker")
-                .into_response()
-        };
+        let Some(kind) = turn else { return answer.await };
+        if let Err(problem) = self.seat(turn, lease) {
+            return problem.into_response();
+        }
+        let busy = || busy().into_response();
         // While the request waits, the broker may evict its connection to make room for another client. The request
         // must then be ended here, because the HTTP library (hyper) notices an eviction only when it uses the socket.
         // It does not use the socket until it has handled the requests already received.
         let connection = lease.place();
-        let place = tokio::select! {
-            place = self.0[turn as usize].wait(lease.from()) => place,
-            () = sleep(TURN_WAIT) => return busy(),
-            () = connection.lost().cancelled() => return busy(),
+        let place = match self.kinds.get(kind as usize) {
+            Some(places) => tokio::select! {
+                place = places.wait(lease.from()) => Some(place),
+                () = sleep(TURN_WAIT) => return busy(),
+                () = connection.lost().cancelled() => return busy(),
+            },
+            None => None,
         };
+        lease.held.is_answer_due.store(place.is_none(), Ordering::Relaxed);
         connection.serve(true);
         let answer = tokio::select! {
             answer = answer => answer,
-            () = place.lost().cancelled() => busy(),
+            () = place.as_ref().unwrap_or(connection).lost().cancelled() => busy(),
             () = connection.lost().cancelled() => busy(),
         };
-        connection.serve(false);
+        connection.serve(lease.held.is_stream.load(Ordering::Relaxed));
         answer
     }
 }
 
 /// Accepts the next connection, and reserves one of the limited connection slots (`places`) for it.
 pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
+    // Earlier connections get a chance to read their requests. Otherwise, a crowd that connects at once would evict its
+    // own first members.
+    tokio::task::yield_now().await;
     // After an error, axum's own `accept` waits a little and tries again.
     let (socket, peer) = Listener::accept(listener).await;
     // If all connection slots (`places`) are taken, the new connection evicts another. It has to wait if none can be
@@ -209,8 +319,15 @@ pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> 
 
 impl<S> LimitedConnection<S> {
     pub(super) fn new(socket: S, place: Arc<Place>, is_tls: bool) -> Self {
-        let (known, counted, is_stream) = Default::default();
-        let held = Arc::new(Held { first: place.clone(), known, counted, is_stream });
+        let held = Arc::new(Held {
+            first: place.clone(),
+            known: OnceLock::new(),
+            messaging: OnceLock::new(),
+            long_body: Mutex::default(),
+            counted: Mutex::default(),
+            is_stream: AtomicBool::new(false),
+            is_answer_due: AtomicBool::new(false),
+        });
         Self {
             lost: Box::pin(place.lost().clone().cancelled_owned()),
             socket: Noting { under: socket, place },
@@ -227,7 +344,8 @@ impl<S> LimitedConnection<S> {
             self.lost.set(place.lost().clone().cancelled_owned());
             self.socket.place = place.clone();
         }
-        let is_over = self.time_is_up.as_mut().poll(context).is_ready()
+        let is_timed = !self.lease.held.is_answer_due.load(Ordering::Relaxed);
+        let is_over = is_timed && self.time_is_up.as_mut().poll(context).is_ready()
             || self.lost.as_mut().poll(context).is_ready();
         if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }
@@ -246,16 +364,33 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedConnection<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.lease.held.is_answer_due.swap(false, Ordering::Relaxed) {
+            self.time_is_up.set(sleep(CONNECTION_MAX));
+        }
         self.check(context)?;
-        let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        if written.is_ready() && self.lease.held.is_stream.load(Ordering::Relaxed) {
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, pieces);
+        let Held { is_stream, messaging, .. } = &*self.lease.held;
+        if written.is_ready() && (is_stream.load(Ordering::Relaxed) || messaging.get().is_some()) {
             self.time_is_up.set(sleep(CONNECTION_MAX));
         }
         written
+    }
+
+    /// Without this, hyper would copy each answer into a buffer that keeps its largest size until the connection ends.
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -63,7 +63,7 @@ use metrics::Metrics;
 use problem::Problem;
 
 pub use admission::Needs;
-pub use limited::CONNECTIONS_MAX;
+pub use limited::{CONNECTIONS_MAX, MESSAGING_MAX};
 pub use routes::{Route, routes};
 
 /// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
@@ -125,6 +125,7 @@ pub struct HttpDoor {
     router: Router,
     /// The routes for plain text, if the broker requires TLS.
     plain: Option<Router>,
+    shared: Shared,
     stopping: CancellationToken,
 }
 
@@ -161,7 +162,12 @@ impl HttpDoor {
                 gate,
             )
         });
-        Self { router: routes::router(&shared, |_| true), plain, stopping }
+        Self { router: routes::router(&shared, |_| true), plain, shared, stopping }
+    }
+
+    /// Lets clients of messages use `files` open files besides those of [`CONNECTIONS_MAX`].
+    pub fn allow_messaging(&self, files: usize) {
+        self.shared.turns.allow_messaging(files);
     }
 }
 
@@ -180,8 +186,10 @@ pub async fn serve(
         let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
             let served = async {
+                // The state of a handshake is large. In a box, it is freed before the connection is served.
+                let wait = limited::HEAD_WAIT;
                 let accepted =
-                    acceptor.accept(socket, &place, &door.stopping, limited::HEAD_WAIT).await?;
+                    Box::pin(acceptor.accept(socket, &place, &door.stopping, wait)).await?;
                 let is_tls = accepted.is_tls();
                 let (reading, writing) = accepted.split();
                 converse(reading, writing, door, Arc::new(place), is_tls).await
