@@ -40,6 +40,11 @@ const FOR_EVERY_ACCOUNT: [&str; 5] = [
     "DELETE /auth/sessions/{id}",
 ];
 
+/// A viewer reaches the handler of this route, because every account may use the consumer ids that begin with its name.
+const REWIND: &str = "POST /messages/consumers/{id}/rewind";
+/// This GET has an effect, so it is not for viewers.
+const RECEIVE: &str = "GET /messages/messages/queue/{name}";
+
 const PASSWORD: &str = "canary-in-the-mine";
 const JSON: &str = "Content-Type: application/json\r\n";
 
@@ -263,7 +268,8 @@ fn nobody_gets_in_and_every_refusal_is_recorded() {
                 assert!(matches!(site.ask(&request, &bearer(&nothing)).status, 200 | 404));
             } else {
                 tries.push(("a key without rights", bearer(&nothing), 403));
-                if route.method != "GET" || route.path.starts_with("/auth/") {
+                let changes = route.method != "GET" && action != REWIND || action == RECEIVE;
+                if changes || route.path.starts_with("/auth/") {
                     tries.push(("a viewer", bearer(&viewer), 403));
                 }
             }

@@ -39,7 +39,7 @@ mod store;
 mod telemetry;
 mod writer;
 
-pub use access::{Access, Consumer, Message, Queue, Spans};
+pub use access::{Access, Consumer, ConsumerView, Message, Queue, Spans, Start};
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{

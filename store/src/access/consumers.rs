@@ -1,15 +1,16 @@
-//! Registers consumers, and processes their acknowledgements.
+//! Registers consumers, processes their acknowledgements, lists them, and sets them back.
 
 use std::sync::Arc;
 
-use aklight_auth::Denial;
-use aklight_common::{Offset, PartitionId};
+use aklight_auth::{Denial, Permission};
+use aklight_common::{Offset, PartitionId, Pattern};
 use tokio::time::timeout;
 
 use super::Access;
+use crate::control;
 use crate::error::StoreError;
-use crate::read::barrier;
 use crate::read::live::Live;
+use crate::read::{barrier, span};
 use crate::sessions::Connected;
 use crate::store::Store;
 use crate::writer::SETTLED_WAIT;
@@ -26,7 +27,53 @@ pub struct Consumer {
     persistent: Option<Connected>,
 }
 
+/// A persistent consumer, as users see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsumerView {
+    /// The id.
+    pub id: String,
+    /// For each partition, the first offset that is not acknowledged.
+    pub positions: Vec<Offset>,
+    /// The number of retained records from these positions on, in all topics.
+    pub lag: u64,
+}
+
 impl Access {
+    /// Returns the persistent consumers whose ids the caller may use, or all if it may read all topics.
+    ///
+    /// # Errors
+    /// When the caller's credential was revoked.
+    pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
+        let rights = self.caller.rights()?;
+        // Without a majority, the list comes from this broker's copy.
+        drop(self.catch_up().await);
+        let sees_all = rights.has(Permission::Read, &Pattern::all());
+        let all = self.store.sessions.metadata().all_positions().into_iter();
+        let seen = all.filter(|(id, _)| sees_all || rights.may_consume_as(id));
+        Ok(seen.map(|(id, positions)| self.consumer_view(id, positions)).collect())
+    }
+
+    fn consumer_view(&self, id: String, positions: Vec<Offset>) -> ConsumerView {
+        let each = self.store.partitions.iter().zip(&positions);
+        let lag = each.map(|(of, next)| of.end().0.saturating_sub(next.0.max(of.start().0))).sum();
+        ConsumerView { id, positions, lag }
+    }
+
+    /// Sets a persistent consumer back to the first records that were received at or after `time_us` (microseconds since
+    /// the Unix epoch). A position that is earlier already stays.
+    ///
+    /// # Errors
+    /// When the caller may not use the id, the consumer is unknown or connected, or the change cannot be stored.
+    pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
+        self.check_consumer(id)?;
+        self.catch_up().await?;
+        let Store { sessions, partitions, .. } = &*self.store;
+        let since: Vec<_> = partitions.iter().map(|of| span::first_since(of, time_us)).collect();
+        control::rewind_consumer(&self.store, id, &since).await?;
+        self.record(&format!("set the consumer {id} back"));
+        Ok(self.consumer_view(id.to_owned(), sessions.metadata().positions(id).unwrap_or(since)))
+    }
+
     /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
     /// registered before continues at its stored position. Any other consumer starts at the end of the log.
     ///

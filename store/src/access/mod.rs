@@ -5,6 +5,7 @@
 //!                               ├─ reading            records out: live, newest, scans, by time
 //!                               ├─ consumers          registered consumers, and their positions
 //!                               ├─ queue, queues      work queues
+//!                               ├─ topics             created and deleted topics
 //!                               ├─ accounts           users, keys and sessions
 //!                               └─ cluster, change    the brokers
 //! ```
@@ -17,7 +18,9 @@ mod accounts;
 mod consumers;
 mod queues;
 mod reading;
+mod topics;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use aklight_auth::{Caller, Permission, Rights};
@@ -27,13 +30,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::control::{self, Change, ClusterView, PartitionView};
 use crate::error::StoreError;
+use crate::partition::Outcome;
 use crate::read::newest;
 use crate::store::Store;
 use crate::writer::{self, Writer};
 
-pub use consumers::Consumer;
+pub use consumers::{Consumer, ConsumerView};
 pub use queues::{Message, Queue};
 pub use reading::Spans;
+pub use topics::Start;
 
 /// The handle through which one client's requests reach a store.
 #[derive(Clone)]
@@ -89,6 +94,13 @@ impl Access {
         Ok(())
     }
 
+    /// Records a change in the audit log. An open broker records none, because it does not know who makes it.
+    fn record(&self, action: &str) {
+        if self.caller.account_name().is_some() {
+            self.caller.record(action);
+        }
+    }
+
     /// Returns the current time for the timestamps of records, in microseconds since the Unix epoch.
     #[must_use]
     pub fn now_us(&self) -> u64 {
@@ -122,6 +134,42 @@ impl Access {
         payload: &[u8],
     ) -> Result<Offset, StoreError> {
         self.write_to(None, Record::new(topic, key, payload)).await
+    }
+
+    /// Stores records, whose topics must be valid. Returns where each is, once a majority has all of them on disk.
+    ///
+    /// # Errors
+    /// When it is not certain that all are stored. The records of some partitions may be stored even then.
+    pub async fn write_all(
+        &self,
+        records: &[Record<'_>],
+    ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
+        if let Some(record) = records.iter().find(|record| !record.extras.is_none()) {
+            self.allow_headers(record.topic).await?;
+        }
+        let mut writer = self.writer();
+        let partitions: Vec<_> =
+            records.iter().map(|one| writer.add(one)).collect::<Result<_, _>>()?;
+        let mut batches = HashMap::new();
+        let tickets = writer.hand_in().await;
+        let is_split = tickets.len() > 1;
+        for ticket in tickets {
+            let partition = ticket.partition;
+            // The text of the error would otherwise say that nothing was stored.
+            let placed = ticket.settled().await.map_err(|error| {
+                let part = format!("the request failed in partition {partition} ({error})");
+                if is_split { StoreError::Unknown(part) } else { error }
+            })?;
+            batches.insert(partition, (placed, 0..));
+        }
+        self.store.stats.records_stored.inc_by(records.len() as u64);
+        let find = |partition| {
+            let (placed, nth) = batches.get_mut(&partition)?;
+            let Outcome::Stored(offset) = placed.of(nth.next()?)? else { return None };
+            Some((partition, offset))
+        };
+        let unknown = || StoreError::Unknown("a partition gave a record no offset".to_owned());
+        partitions.into_iter().map(find).collect::<Option<_>>().ok_or_else(unknown)
     }
 
     /// Stores a record in the partition that holds the newest record whose topic matches `earlier`. Readers therefore
@@ -185,10 +233,7 @@ impl Access {
                 || matches!(&change, Change::ForgetConsumer(id) if rights.may_consume_as(id))
         };
         let rights = self.caller.check(&change, "admin #", allows)?;
-        // An open broker records no change of the cluster, because it does not know who makes it.
-        if self.caller.account_name().is_some() {
-            self.caller.record(&change.to_string());
-        }
+        self.record(&change.to_string());
         // Other callers must not be able to push the recent events out of their ring.
         if rights.has(Permission::Admin, &Pattern::all()) {
             self.store.events.info("control", format!("{} asks to {change}", self.caller));

@@ -1,8 +1,9 @@
 //! Deletes the positions of persistent consumers: when a user requests it, or when they have expired
-//! (`sessions/expiry.rs`). The positions of a connected consumer are not deleted.
+//! (`sessions/expiry.rs`). Also sets positions back. The positions of a connected consumer are not changed.
 
 use std::sync::Arc;
 
+use aklight_common::Offset;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -12,7 +13,7 @@ use super::quorum::ANSWER_WAIT;
 use crate::cluster::{BrokerStatus, from_json};
 use crate::error::StoreError;
 use crate::replication::{GroupId, Kind, Role};
-use crate::sessions::{LEVEL_FORGET, MetaCommand, Overdue};
+use crate::sessions::{LEVEL_FORGET, LEVEL_QUEUES, MetaCommand, Overdue};
 use crate::store::Store;
 
 /// Deletes the positions of a persistent consumer. If the consumer reconnects, it begins at the end of the log,
@@ -22,6 +23,29 @@ use crate::store::Store;
 /// When no consumer has that id, when the consumer is connected, or when a broker of the cluster runs a release
 /// that does not know this command yet.
 pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, StoreError> {
+    check_idle(store, id).await?;
+    // The cluster's format level (the version of its data formats) is raised only after all checks have passed. Raising
+    // it prevents a downgrade to the previous release, and a refused request must not have this effect.
+    raise(store, LEVEL_FORGET).await?;
+    delete(store, id).await
+}
+
+/// Sets the positions of a persistent consumer back to `positions`.
+///
+/// # Errors
+/// As [`forget_consumer`].
+pub async fn rewind_consumer(
+    store: &Store,
+    id: &str,
+    positions: &[Offset],
+) -> Result<(), StoreError> {
+    check_idle(store, id).await?;
+    raise(store, LEVEL_QUEUES).await?;
+    Ok(store.sessions.rewind(id, positions).await?)
+}
+
+/// Checks that a persistent consumer exists and is not connected.
+async fn check_idle(store: &Store, id: &str) -> Result<(), StoreError> {
     if !store.sessions.is_registered(id).await? {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
     }
@@ -30,10 +54,7 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
             "the consumer '{id}' is connected: stop it first"
         )));
     }
-    // The cluster's format level (the version of its data formats) is raised only after all checks have passed. Raising
-    // it prevents a downgrade to the previous release, and a refused request must not have this effect.
-    raise(store, LEVEL_FORGET).await?;
-    delete(store, id).await
+    Ok(())
 }
 
 async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {

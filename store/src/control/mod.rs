@@ -4,7 +4,8 @@
 //! - `change`: what users request: add, remove or replace a broker, or move a leader
 //! - `quorum`: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - `keeper`: moves copies and leaders to the brokers that should have them
-//! - `consumers`: deletes the positions of a consumer when a user requests it, or when the consumer has expired
+//! - `consumers`: sets the positions of a consumer back, or deletes them on request or when the consumer has expired
+//! - `topics`: notes that a topic was created or deleted
 //! - `audit`: writes the audit log
 //! - `level`: which formats may be written
 //! - `view`: the present state of the cluster, for users
@@ -21,15 +22,17 @@ mod level;
 mod moves;
 mod quorum;
 mod ready;
+mod topics;
 mod view;
 
 pub use audit::keep_audit;
 pub use change::{Change, change};
-pub use consumers::expire_consumers;
+pub use consumers::{expire_consumers, rewind_consumer};
 pub use keeper::keep;
 pub use level::{allow_accounts, allow_headers, allow_queues};
 pub use moves::keep_queues;
 pub use ready::obstacles;
+pub use topics::change_topic;
 pub use view::{
     BrokerState, BrokerView, ClusterView, GroupView, PartitionView, ReplicaView, partitions,
     partitions_led, status,

@@ -7,8 +7,8 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use aklight_common::Pattern;
 use aklight_common::record::Record;
+use aklight_common::{Offset, Pattern};
 use aklight_log::{Batch, BatchHeader};
 use memchr::memmem::Finder;
 
@@ -79,6 +79,17 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
     let start = partition.start();
     let batches = reader::read_one(partition, start).ok()?;
     Some(When::of(partition).came_in_us(start, batches.first()?.header.first_time_us))
+}
+
+/// Returns the offset of the first retained record that was received at or after `time_us`, or the end of the partition.
+#[must_use]
+pub fn first_since(partition: &Partition, time_us: u64) -> Offset {
+    let (when, end) = (When::of(partition), partition.end());
+    let first = when.stretches().iter().find_map(|stretch| {
+        let offset = partition.log.offset_at_time(stretch.from, time_us);
+        (offset < stretch.end && stretch.over_us >= time_us).then_some(offset)
+    });
+    first.map_or(end, |offset| offset.max(partition.start()).min(end))
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `span` (microseconds

@@ -28,7 +28,7 @@ pub struct Stretch {
     /// An upper bound on the time at which the records of this part were received. They arrived before any later part
     /// of the partition began. So the bound is the earliest start time of the later parts, or the current time if that
     /// is earlier.
-    over_us: u64,
+    pub over_us: u64,
 }
 
 /// The times at which the records of a partition were received.

@@ -4,6 +4,8 @@
 //! command never fails because of its content. A command that no longer applies (such as an acknowledgement of a
 //! consumer that was removed) changes nothing.
 
+mod listing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -16,6 +18,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::topics::{TopicChange, TopicRegistry};
 use crate::replication::{Committed, GroupId, Machine, too_new};
 
 /// The highest version (level) of the data format that this release reads. A cluster writes data of a level above 0
@@ -103,6 +106,15 @@ pub enum MetaCommand {
         /// The consumer's id.
         consumer: String,
     },
+    /// Sets the positions of a persistent consumer back. A position that is lower already stays.
+    Rewind {
+        /// The consumer's id.
+        consumer: String,
+        /// The next offset to send to the consumer, for each partition.
+        positions: Vec<u64>,
+    },
+    /// Creates or deletes a topic.
+    Topic(TopicChange),
     /// Changes an account or a session.
     Accounts(DirectoryChange),
     /// Records how far consumers have processed records.
@@ -180,6 +192,8 @@ struct Metadata {
     heard_us: BTreeMap<String, u64>,
     #[serde(default, skip_serializing_if = "Directory::is_new")]
     directory: Directory,
+    #[serde(default, skip_serializing_if = "TopicRegistry::is_empty")]
+    topics: TopicRegistry,
 }
 
 /// The metadata that results from the committed commands.
@@ -339,6 +353,8 @@ impl Metadata {
             }
             MetaCommand::Raise { level } => self.level = self.level.max(level),
             MetaCommand::Forget { consumer } => self.forget(&consumer),
+            MetaCommand::Rewind { consumer, positions } => self.rewind(&consumer, &positions),
+            MetaCommand::Topic(change) => self.topics.apply(change),
             MetaCommand::Register { consumer, positions, instead_of } => {
                 if let Some(forgotten) = instead_of {
                     self.forget(&forgotten);
@@ -370,6 +386,11 @@ impl Metadata {
     fn forget(&mut self, consumer: &str) {
         self.consumers.remove(consumer);
         self.heard_us.remove(consumer);
+    }
+
+    fn rewind(&mut self, consumer: &str, positions: &[u64]) {
+        let stored = self.consumers.get_mut(consumer).into_iter().flatten();
+        stored.zip(positions).for_each(|(position, to)| *position = (*position).min(*to));
     }
 
     fn announce(&mut self, broker: u64, info: BrokerInfo) {

@@ -5,10 +5,11 @@
 //! broker collects the acknowledgements that arrive. The next command carries the newest offset of each consumer and
 //! partition ([`Sessions::run`]).
 //!
-//! Invariant: the acknowledged offset of a consumer never decreases.
+//! Invariant: the acknowledged offset of a consumer never decreases, unless a user sets it back ([`Sessions::rewind`]).
 
 mod expiry;
 mod metadata;
+mod topics;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use aklight_common::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::StoreError;
@@ -29,6 +30,7 @@ pub use metadata::{
     BrokerInfo, FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_QUEUES,
     MetaCommand, MetadataMachine, Standing,
 };
+pub use topics::{Deleted, NOTES_MAX, TopicChange};
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
 /// limit, a client that keeps registering new consumer ids could fill the memory and the disk.
@@ -270,6 +272,19 @@ impl Sessions {
         Some(positions)
     }
 
+    /// Sets the positions of a persistent consumer back. The consumer must not be connected.
+    ///
+    /// # Errors
+    /// When the command cannot be written in time.
+    pub async fn rewind(&self, id: &str, positions: &[Offset]) -> Result<(), SessionError> {
+        // The consumer's last acknowledgements at this broker are stored first, so that they cannot undo the change.
+        let count = self.gathered.lock().count;
+        let late = |_| SessionError::Unavailable("acknowledgements are waiting".to_owned());
+        timeout(WRITE_WAIT, self.durable(count)).await.map_err(late)??;
+        let positions = positions.iter().map(|offset| offset.0).collect();
+        self.write(&MetaCommand::Rewind { consumer: id.to_owned(), positions }).await
+    }
+
     /// Accepts an acknowledgement: the consumer continues at `next`. Returns a ticket. Pass it to `durable` to wait
     /// until the new position is stored.
     pub fn acknowledge(&self, id: &Arc<str>, partition: PartitionId, next: Offset) -> u64 {
@@ -393,6 +408,8 @@ impl Sessions {
             .collect();
         match self.write(&MetaCommand::Acknowledge { acknowledged }).await {
             Ok(()) => {
+                // The metadata has these offsets now. A copy that stayed here would undo a later rewind.
+                self.gathered.lock().writing.clear();
                 self.durable.send_replace(Durable { count, failed: None });
             }
             Err(error) => {

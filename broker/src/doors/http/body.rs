@@ -1,7 +1,8 @@
 //! Reads the body of a request, up to a limit, and parses it as JSON. [`Done`] is the body of a plain reply.
 //!
 //! A body of JSON must be declared as JSON. A page of another site can send a form or a text to any address, but a
-//! browser sends JSON there only after a preflight request, which the broker does not answer.
+//! browser sends JSON there only after a preflight request, which the broker does not answer. The routes below
+//! `/messages` are an exception (see `guard`).
 
 use axum::Json;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};

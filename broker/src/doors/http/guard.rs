@@ -14,8 +14,11 @@
 //!   names in `--http-hosts`, and the host of `--public-url`. A closed broker accepts any name, because such a
 //!   page gets no cookie and is a stranger like any other.
 //! - A POST must be JSON (see `body`), because a page can send a form or a text to any address without a
-//!   preflight request. The exception is a custom metric, which scripts may send as a bare number. Browsers
-//!   send the `Origin` with such a request too, so a page of another site is still refused.
+//!   preflight request. The exceptions are a custom metric and the routes below `/messages`, which are made for
+//!   `curl -d`. Browsers send the `Origin` with such a request too, so a page of another site is still refused.
+//!
+//! One GET has an effect: it takes messages from a queue. For an `<img>` with a plain `http` address, a browser sends
+//! neither of the two headers. So a browser must prove that such a request is intended ([`judge_taking`]).
 //!
 //! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The files of the broker's own web page are
 //! exempt from the checks, because they contain no data. So the page loads even if its requests for data are refused,
@@ -117,6 +120,27 @@ impl Guard {
     }
 }
 
+/// Checks that a GET which takes messages is intended. [`Guard::judge`] must have accepted the request.
+///
+/// Every browser names itself `Mozilla/…`. A page of another site cannot change that, or add one of the headers below,
+/// without a preflight request. An address that a person types is refused too, because browsers load it in advance.
+pub(super) fn judge_taking(headers: &HeaderMap) -> Result<(), &'static str> {
+    let text = |name| headers.get(name).map_or(&[][..], |value| value.as_bytes());
+    let is_browser = text("user-agent").starts_with(b"Mozilla/")
+        || headers.contains_key("sec-fetch-site")
+        || headers.contains_key(header::COOKIE);
+    // A browser may add a Basic credential by itself, but no other kind.
+    let is_intended = text("sec-fetch-site") == b"same-origin"
+        || text("authorization").starts_with(b"Bearer ")
+        || headers.contains_key("x-aklight-take");
+    if is_intended || !is_browser {
+        return Ok(());
+    }
+    Err(
+        "refused: this request takes messages, and may come from a link or from another site's page: add the header X-AKLight-Take: 1",
+    )
+}
+
 /// Returns the name or address in `host:port`, without the brackets of `[::1]:7070`.
 fn name_of(host: &str) -> &str {
     if let Some((address, _)) = host.strip_prefix('[').and_then(|host| host.split_once(']')) {
@@ -175,6 +199,27 @@ mod tests {
             [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
         {
             assert_eq!(status(&[host, ("sec-fetch-site", site)]).is_some(), refused, "{site}");
+        }
+    }
+
+    #[test]
+    fn a_browser_takes_messages_only_on_purpose() {
+        let is_taken = |headers: &[(&'static str, &'static str)]| {
+            let all = headers.iter();
+            let all = all
+                .map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("text")));
+            judge_taking(&all.collect()).is_ok()
+        };
+        let browser = ("user-agent", "Mozilla/5.0");
+        assert!(is_taken(&[("user-agent", "curl/8")]) && !is_taken(&[browser]));
+        for (header, is_proof) in [
+            (("sec-fetch-site", "same-origin"), true),
+            (("sec-fetch-site", "none"), false),
+            (("authorization", "Bearer x"), true),
+            (("authorization", "Basic x"), false),
+            (("x-aklight-take", "1"), true),
+        ] {
+            assert_eq!(is_taken(&[browser, header]), is_proof, "{header:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Limits the number of HTTP connections, and how long each may last.
+//! Limits the number of HTTP connections, and of the requests that run at once.
 //!
 //! Each kind of client has its own places ([`Places`]), so that strangers cannot take those of known callers:
 //!
@@ -15,33 +15,25 @@
 //! all connections, so health checks are always answered. Requests for messages take none of these turns, because
 //! thousands of them may wait at once.
 //!
-//! A connection is closed after [`CONNECTION_MAX`], even if it is active. For an event stream and for a client of
-//! messages, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
-//! a request for messages, which has a time limit of its own.
+//! `connection` limits how long a connection may last.
 
-use std::io::{self, IoSlice};
+pub(super) mod connection;
+
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use aklight_auth::{Caller, CountedConnection, Denial};
 use aklight_common::clock::SharedClock;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::response::{IntoResponse, Response};
-use axum::serve::Listener;
 use parking_lot::Mutex;
-use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Sleep, sleep, timeout};
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio::time::{sleep, timeout};
 
 use super::body;
 use super::problem::Problem;
-use crate::places::{Noting, Place, Places};
+use crate::places::{Place, Places};
 
 /// The maximum number of connections that have not shown a valid credential. On an open broker this is enough for a
 /// metrics scraper, a health check and a few users.
@@ -79,22 +71,9 @@ pub(super) const HEAD_BYTES_MAX: usize = 8192;
 /// How long the broker waits for the head of a request. A scraper that asks every 15 seconds keeps its connection.
 pub(super) const HEAD_WAIT: Duration = Duration::from_secs(20);
 
-/// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
-/// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
-/// its client reads nothing for this long.
-const CONNECTION_MAX: Duration = Duration::from_secs(60);
-
 /// Each kind of request has a limit on how many may run at once. A request over the limit waits this long for its turn,
 /// and is then refused.
 const TURN_WAIT: Duration = Duration::from_secs(10);
-
-/// A connection that fails when it has lasted too long, or when the broker evicts it to make room for another one.
-pub(super) struct LimitedConnection<S> {
-    socket: Noting<S>,
-    time_is_up: Pin<Box<Sleep>>,
-    lost: Pin<Box<WaitForCancellationFutureOwned>>,
-    pub(super) lease: Lease,
-}
 
 /// The part of a connection's state that is available to request handlers.
 #[derive(Clone)]
@@ -297,110 +276,5 @@ impl Turns {
         };
         connection.serve(lease.held.is_stream.load(Ordering::Relaxed));
         answer
-    }
-}
-
-/// Accepts the next connection, and reserves one of the limited connection slots (`places`) for it.
-pub(super) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
-    // Earlier connections get a chance to read their requests. Otherwise, a crowd that connects at once would evict its
-    // own first members.
-    tokio::task::yield_now().await;
-    // After an error, axum's own `accept` waits a little and tries again.
-    let (socket, peer) = Listener::accept(listener).await;
-    // If all connection slots (`places`) are taken, the new connection evicts another. It has to wait if none can be
-    // evicted, or if too many evicted connections are still closing.
-    let place = places.wait(peer.ip()).await;
-    place.serve(false);
-    // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
-    // a quarter of an hour. If the option cannot be set, that default applies.
-    let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(CONNECTION_MAX));
-    (socket, place)
-}
-
-impl<S> LimitedConnection<S> {
-    pub(super) fn new(socket: S, place: Arc<Place>, is_tls: bool) -> Self {
-        let held = Arc::new(Held {
-            first: place.clone(),
-            known: OnceLock::new(),
-            messaging: OnceLock::new(),
-            long_body: Mutex::default(),
-            counted: Mutex::default(),
-            is_stream: AtomicBool::new(false),
-            is_answer_due: AtomicBool::new(false),
-        });
-        Self {
-            lost: Box::pin(place.lost().clone().cancelled_owned()),
-            socket: Noting { under: socket, place },
-            time_is_up: Box::pin(sleep(CONNECTION_MAX)),
-            lease: Lease { is_tls, held },
-        }
-    }
-
-    /// Fails when the connection has lasted too long, or when the broker evicts it to make room for another one.
-    /// Otherwise, makes sure that the current task is woken when either happens.
-    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let place = self.lease.place();
-        if !Arc::ptr_eq(place, &self.socket.place) {
-            self.lost.set(place.lost().clone().cancelled_owned());
-            self.socket.place = place.clone();
-        }
-        let is_timed = !self.lease.held.is_answer_due.load(Ordering::Relaxed);
-        let is_over = is_timed && self.time_is_up.as_mut().poll(context).is_ready()
-            || self.lost.as_mut().poll(context).is_ready();
-        if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for LimitedConnection<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.check(context)?;
-        Pin::new(&mut self.socket).poll_read(context, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        if self.lease.held.is_answer_due.swap(false, Ordering::Relaxed) {
-            self.time_is_up.set(sleep(CONNECTION_MAX));
-        }
-        self.check(context)?;
-        let written = Pin::new(&mut self.socket).poll_write_vectored(context, pieces);
-        let Held { is_stream, messaging, .. } = &*self.lease.held;
-        if written.is_ready() && (is_stream.load(Ordering::Relaxed) || messaging.get().is_some()) {
-            self.time_is_up.set(sleep(CONNECTION_MAX));
-        }
-        written
-    }
-
-    /// Without this, hyper would copy each answer into a buffer that keeps its largest size until the connection ends.
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // With TLS, a flush and a shutdown also wait for a client that does not read.
-        self.check(context)?;
-        Pin::new(&mut self.socket).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check(context)?;
-        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }

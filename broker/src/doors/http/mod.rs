@@ -5,6 +5,7 @@
 //! - `/metrics`: `metrics`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and what people do about alerts: `api`
+//! - `/messages/…`: topics and queues: `messages`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `/`, `/page/…`: the web page: `page`
 //! - `/openapi.json`: the description of all of these, generated from the code: `routes`
@@ -20,9 +21,11 @@ mod body;
 mod cluster;
 mod credential;
 mod docs;
+mod following;
 mod guard;
 mod health;
 mod limited;
+mod messages;
 mod metrics;
 mod page;
 mod plain;
@@ -54,11 +57,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
+use crate::doors::shared::SharedLines;
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
 use api::Api;
 use guard::Guard;
-use limited::{Lease, LimitedConnection, Turns};
+use limited::connection::{LimitedConnection, accept};
+use limited::{Lease, Turns};
 use metrics::Metrics;
 use problem::Problem;
 
@@ -81,6 +86,8 @@ pub(crate) struct Common {
     turns: Turns,
     events: Arc<Events>,
     api: Api,
+    /// The lines that are made once for all event streams of `messages`.
+    event_lines: Arc<SharedLines>,
     metrics: Metrics,
 }
 
@@ -150,6 +157,7 @@ impl HttpDoor {
             known: Places::new(limited::KNOWN_MAX, Duration::ZERO, clock.clone()),
             turns: Turns::new(&clock),
             api: Api::new(clock),
+            event_lines: Arc::default(),
             metrics: Metrics::new(&telemetry.stats, config.metric_names),
             events: telemetry.events,
             started: store,
@@ -181,7 +189,7 @@ pub async fn serve(
     let places = Places::for_strangers(limited::STRANGERS_MAX, clock);
     let connections = TaskTracker::new();
     while let Some((socket, place)) =
-        door.stopping.run_until_cancelled(limited::accept(&mut listener, &places)).await
+        door.stopping.run_until_cancelled(accept(&mut listener, &places)).await
     {
         let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {

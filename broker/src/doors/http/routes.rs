@@ -10,7 +10,7 @@
 
 mod openapi;
 
-use aklight_auth::Permission::{Admin, Read, Write};
+use aklight_auth::Permission::{Admin, Read, Work, Write};
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
@@ -20,6 +20,7 @@ use super::admission::{self, Entrance, Needs};
 use super::api::{actions, forget, history, last, live, own, records};
 use super::auth::{accounts, login, oauth, public_keys, sessions};
 use super::limited::Turn;
+use super::messages::{consumers, queues, stream, tasks, topics};
 use super::{Shared, cluster, docs, health, metrics, page};
 
 /// One route of the HTTP interface.
@@ -54,6 +55,45 @@ macro_rules! delete { ($($row:tt)*) => { row!(delete, "DELETE", $($row)*) } }
 /// Returns all routes.
 #[must_use]
 pub fn routes() -> Vec<Route> {
+    of_the_broker().into_iter().chain(of_messages()).collect()
+}
+
+/// Returns the routes for topics and queues.
+fn of_messages() -> Vec<Route> {
+    use Needs::{SomeRight, SomeRightOf};
+    use Turn::{Messages, Questions};
+    let (reader, writer, worker) = (SomeRight(Read), SomeRight(Write), SomeRight(Work));
+    let (user, viewer) = (SomeRightOf(&[Write, Work]), SomeRightOf(&[Read, Write, Work]));
+    // A worker may publish its state below `workers/`.
+    let publisher = user;
+    vec![
+        get!("/messages/topics", reader, topics::list).among(Questions),
+        post!("/messages/topics", writer, topics::create).among(Questions),
+        delete!("/messages/topics/{*name}", writer, topics::delete).among(Questions),
+        post!("/messages/messages/topic/{*name}", publisher, topics::publish).among(Messages),
+        get!("/messages/messages/topic/{*name}", reader, stream::subscribe).among(Messages),
+        get!("/messages/consumers", reader, consumers::list).among(Questions),
+        post!("/messages/consumers/{id}/rewind", reader, consumers::rewind).among(Questions),
+        get!("/messages/queues", viewer, queues::list).among(Questions),
+        post!("/messages/queues", user, queues::create).among(Questions),
+        get!("/messages/queues/{name}", viewer, queues::show).among(Questions),
+        patch!("/messages/queues/{name}", worker, queues::change).among(Questions),
+        delete!("/messages/queues/{name}", worker, queues::delete).among(Questions),
+        post!("/messages/queues/{name}/purge", worker, queues::purge).among(Questions),
+        post!("/messages/queues/{name}/redrive", worker, queues::redrive).among(Questions),
+        post!("/messages/messages/queue/{name}", writer, tasks::send).among(Messages),
+        get!("/messages/messages/queue/{name}", worker, tasks::receive).among(Messages),
+        post!("/messages/messages/queue/{name}/{receipt}/done", worker, tasks::done)
+            .among(Messages),
+        post!("/messages/messages/queue/{name}/{receipt}/return", worker, tasks::give_back)
+            .among(Messages),
+        post!("/messages/messages/queue/{name}/{receipt}/hold", worker, tasks::hold)
+            .among(Messages),
+    ]
+}
+
+/// Returns the routes for the page, monitoring, the cluster and accounts.
+fn of_the_broker() -> Vec<Route> {
     use Needs::{Account, Login, Nothing, Right, SomeRight};
     use Turn::{Accounts, Logins, Orders, Questions, Scrapes};
     let (admin, manager) = (Right(Admin, "#"), SomeRight(Admin));

@@ -6,6 +6,8 @@
 
 #![expect(dead_code, reason = "these types describe JSON, and no value of them is made")]
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -139,4 +141,55 @@ pub(super) struct TokenRequest {
 #[schema(rename_all = "snake_case")]
 enum GrantType {
     ClientCredentials,
+}
+
+/// A queue. Times are Unix milliseconds.
+#[derive(ToSchema)]
+pub(super) struct Queue {
+    name: String,
+    /// The partition that holds the queue.
+    partition: u32,
+    settings: QueueSettings,
+    created_ms: u64,
+    /// When the settings were last changed.
+    changed_ms: u64,
+    counts: QueueCounts,
+    /// The space that the unfinished messages count for.
+    bytes: u64,
+    /// When the oldest unfinished message was sent.
+    #[schema(required)]
+    oldest_ms: Option<u64>,
+}
+
+#[derive(ToSchema)]
+struct QueueSettings {
+    /// The visibility timeout for workers that name none.
+    hold_ms: u32,
+    /// The delay of messages that name none.
+    delay_ms: u32,
+    /// The time after which a message is deleted, or null for never.
+    #[schema(required)]
+    ttl_ms: Option<u64>,
+    /// The number of attempts after which a message becomes a dead letter, or null for no limit.
+    #[schema(required)]
+    attempts: Option<u32>,
+    /// The queue for dead letters, or null for the queue's name with `.dead`.
+    #[schema(required)]
+    dead: Option<String>,
+    /// Values that the broker only stores, such as the tags of an SQS queue.
+    labels: BTreeMap<String, String>,
+}
+
+/// The numbers of messages: `sent = waiting + delayed + in_hand + moving + done`.
+#[derive(ToSchema)]
+struct QueueCounts {
+    sent: u64,
+    waiting: u64,
+    delayed: u64,
+    /// Held by a worker.
+    in_hand: u64,
+    /// On their way to another queue.
+    moving: u64,
+    /// Finished, moved, expired or purged.
+    done: u64,
 }

@@ -19,8 +19,8 @@ use super::listing::{self, FetchRequest, ListingError};
 use super::outbox::Outbox;
 use super::refusal;
 use super::run::{ProducedRun, RunText, Slot, too_old};
-use super::shared::Subscriber;
 use super::worker::Worker;
+use crate::doors::shared::Subscriber;
 use crate::places::Place;
 
 /// Sends the replies of one connection until the connection ends.

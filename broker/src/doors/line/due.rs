@@ -9,7 +9,7 @@ use aklight_store::reading::{Due, Live, Pushed};
 use aklight_store::{Access, StoreError};
 
 use super::outbox::Outbox;
-use super::shared::{BatchLines, Numbers, SharedLines};
+use crate::doors::shared::{BatchLines, Numbers, SharedLines};
 
 /// One connection's cache of which topics match its subscriptions.
 #[derive(Default)]
@@ -130,8 +130,8 @@ mod tests {
     use tokio::io::AsyncWrite;
 
     use super::super::listing::message;
-    use super::super::shared::tests::{batch, records};
     use super::*;
+    use crate::doors::shared::tests::{batch, records};
 
     /// A fake socket. Its first field is the maximum number of bytes that it accepts in one write.
     struct Taking(usize, Arc<Mutex<Vec<u8>>>);

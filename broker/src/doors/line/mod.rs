@@ -13,9 +13,9 @@
 //! records that are being stored share the budget of the store. The outbox limits the output. If a client stops
 //! reading, the broker stops reading from it.
 //!
-//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `shared` turns
-//! records into lines once for all subscribers, and `due` selects those that one connection gets. `worker` answers the
-//! commands of queues, and `held` remembers the messages that a connection has received.
+//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `doors/shared.rs`
+//! turns records into lines once for all subscribers, and `due` selects those that one connection gets. `worker`
+//! answers the commands of queues, and `held` remembers the messages that a connection has received.
 
 mod answers;
 mod due;
@@ -28,7 +28,6 @@ mod login;
 mod outbox;
 mod refusal;
 mod run;
-mod shared;
 mod worker;
 
 use std::sync::Arc;
@@ -38,8 +37,8 @@ use aklight_common::clock::SharedClock;
 use aklight_store::Store;
 
 use crate::config::Limits;
+use crate::doors::shared::SharedLines;
 use crate::places::Places;
-use shared::SharedLines;
 
 pub use intake::Reading;
 pub use listener::{converse, serve, turn_away};

@@ -17,10 +17,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::lines::{WantedRecords, Written};
-
-/// During a long reply, the buffer is written to the socket whenever it holds this many bytes. With writes of this
-/// size, the system call costs only a small fraction of a microsecond for each line.
-const LARGE: usize = 64 << 10;
+use crate::doors::shared::{LARGE, make_room};
 
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.
 const KEPT: usize = 256 << 10;
@@ -31,9 +28,6 @@ const SHARED_MIN: usize = 4 << 10;
 
 /// The maximum number of buffers in one vectored write: Linux's `IOV_MAX`.
 const PIECES_MAX: usize = 1024;
-
-/// The size of a page of memory in bytes.
-const PAGE_BYTES: usize = 4096;
 
 /// The time that a client gets to read the final error message after the broker has cut it off.
 const FAREWELL: Duration = Duration::from_secs(5);
@@ -234,20 +228,6 @@ fn pieces<'a>(bytes: &'a [u8], start: usize, shared: &'a [(usize, Bytes)]) -> Ve
     pieces
 }
 
-/// Reserves `room` bytes in an empty buffer. In a large buffer, the data is aligned to a page boundary,
-/// because the kernel copies large writes several times more slowly from most other addresses.
-pub fn make_room(bytes: &mut Vec<u8>, room: usize) {
-    debug_assert!(bytes.is_empty(), "what is there would be moved");
-    if bytes.capacity().max(room) < LARGE {
-        return bytes.reserve_exact(room);
-    }
-    bytes.reserve_exact(PAGE_BYTES + room);
-    let pad = bytes.as_ptr().align_offset(PAGE_BYTES);
-    if pad < PAGE_BYTES {
-        bytes.resize(pad, 0);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, duplex};
@@ -306,18 +286,6 @@ mod tests {
             let whole = std::str::from_utf8(&lines[..taken.next_multiple_of(10)]).expect("ASCII");
             let rest = got.strip_prefix("OK\n").and_then(|got| got.strip_prefix(whole));
             assert!(rest.is_some_and(|rest| rest.starts_with("ERR|busy|cut off")), "{taken}");
-        }
-    }
-
-    #[test]
-    fn large_writes_begin_at_a_page() {
-        for room in [0, 1, LARGE - 1, LARGE, 10 * LARGE + 1] {
-            let mut bytes = Vec::new();
-            make_room(&mut bytes, room);
-            let start = bytes.len();
-            assert!(bytes.capacity() >= start + room);
-            let at_page = (start + bytes.as_ptr().addr()).is_multiple_of(PAGE_BYTES);
-            assert!(if room < LARGE { start == 0 } else { at_page }, "{room}");
         }
     }
 }

@@ -18,21 +18,18 @@
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_store::reading::Live;
-use aklight_store::{Access, StoreError};
+use aklight_store::StoreError;
 use axum::extract::{ConnectInfo, State};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use utoipa::IntoParams;
 
 use super::shown::Listing;
 use super::{Api, Asked, Patterns, Visitor, parameters};
+use crate::doors::http::following::{Following, Woken};
 use crate::doors::http::limited::{Lease, STREAMS_MAX};
 use crate::doors::http::page;
 use crate::doors::http::problem::Problem;
@@ -77,16 +74,12 @@ pub(crate) async fn answer(
     })?;
     lease.extend();
     store.before_reading(None).await;
-    let commits = store.commits();
-    let mut live = Live::default();
-    for pattern in patterns {
-        live.subscribe(&pattern, store.ends());
-    }
-    let step = Step::Hello;
-    let stopping = store.stopping();
-    let streaming = Streaming { store, stopping, live, commits, step, place };
+    let ends = store.ends();
+    let following = Following::new(store, &patterns, &ends, ALIVE_EVERY);
+    let streaming = Streaming { following, step: Step::Hello, place };
     let events = stream::unfold(streaming, |mut streaming| async {
         let event = streaming.next().await?;
+        streaming.following.note_sent();
         Some((Ok::<_, std::convert::Infallible>(event), streaming))
     });
     // This header tells nginx not to buffer the reply.
@@ -103,10 +96,7 @@ enum Step {
 }
 
 struct Streaming {
-    store: Access,
-    stopping: CancellationToken,
-    live: Live,
-    commits: watch::Receiver<u64>,
+    following: Following,
     step: Step,
     place: Place,
 }
@@ -124,18 +114,16 @@ impl Streaming {
                 Step::End => return None,
                 Step::Read => {}
                 Step::Wait => {
-                    tokio::select! {
-                        biased;
-                        denial = self.store.caller().revoked() => return self.cut(&denial.to_string()),
-                        () = self.stopping.cancelled() => return self.cut("the broker is stopping"),
-                        () = self.place.lost().cancelled() => {
-                            return self.cut("your address has more streams than another address, which needed one");
+                    let waiting = self.following.wait(false, || PAUSE);
+                    match self.place.lost().run_until_cancelled(waiting).await {
+                        Some(Woken::Records) => {}
+                        Some(Woken::Silence) => {
+                            return Some(said("alive", &json!({ "now": self.now_ms() })));
                         }
-                        changed = timeout(ALIVE_EVERY, self.commits.changed()) => match changed {
-                            Ok(Ok(())) => sleep(PAUSE).await,
-                            Ok(Err(_)) => return None,
-                            Err(_) => return Some(said("alive", &json!({ "now": self.now_ms() }))),
-                        },
+                        Some(Woken::End(why)) => return self.cut(&why),
+                        None => return self.cut(
+                            "your address has more streams than another address, which needed one",
+                        ),
                     }
                 }
             }
@@ -146,8 +134,8 @@ impl Streaming {
     }
 
     fn read(&mut self) -> Option<Event> {
-        self.commits.borrow_and_update();
-        let behind = self.store.behind(&self.live);
+        let Following { store, live, .. } = &mut self.following;
+        let behind = store.behind(live);
         if behind > BEHIND_MAX {
             return self.cut(&format!(
                 "the stream is {behind} records behind: the client reads too slowly"
@@ -155,7 +143,7 @@ impl Streaming {
         }
         let mut listing = Listing::default();
         let mut add = |_, _, record: &Record<'_>| listing.push(record);
-        let pushed = match self.store.push(&mut self.live, &mut add) {
+        let pushed = match store.push(live, &mut add) {
             Ok(pushed) => pushed,
             // The next step ends the stream.
             Err(StoreError::Denied(_)) => return None,
@@ -182,7 +170,7 @@ impl Streaming {
     }
 
     fn now_ms(&self) -> u64 {
-        self.store.now_us() / 1000
+        self.following.store.now_us() / 1000
     }
 }
 

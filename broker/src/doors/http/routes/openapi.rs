@@ -111,12 +111,18 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
         Needs::SomeRight(permission) => {
             Some(format!("The request is not allowed. It needs a right `{permission} PATTERN`"))
         }
+        Needs::SomeRightOf(permissions) => {
+            let rights: Vec<_> = permissions.iter().map(|one| format!("`{one} PATTERN`")).collect();
+            Some(format!("The request is not allowed. It needs a right {}", rights.join(" or ")))
+        }
         Needs::Right(permission, topics) => {
             Some(format!("The request is not allowed. It needs the right `{permission} {topics}`"))
         }
     };
     let (is_checked, has_name) = (forbidden.is_some(), route.path.contains('{'));
-    let takes_json = operation["requestBody"]["content"]["application/json"].is_object();
+    // The routes for topics and queues read JSON whatever the body's type is.
+    let takes_json = operation["requestBody"]["content"]["application/json"].is_object()
+        && !route.path.starts_with("/messages/");
     let errors = [
         ("400", is_checked || has_name, "The request is not valid"),
         ("401", is_checked, "The credential is missing or not valid"),

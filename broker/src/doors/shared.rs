@@ -12,25 +12,32 @@
 //!
 //! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch
 //! encodes the lines itself and assigns its own topic ids, so other subscribers do not wait for it.
+//!
+//! Event streams over HTTP have an instance of their own, whose lines are JSON ([`SharedLines::of_events`]).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use aklight_common::record::BodyError;
+use aklight_common::record::{BodyError, Stored};
 use aklight_common::wire::MessageLines;
 use aklight_common::{Offset, PartitionId, RaftIndex, Term};
-use aklight_store::reading::Batch;
+use aklight_store::reading::{Batch, Due};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
-
-use super::outbox::make_room;
 
 /// The maximum size of the cached lines of all partitions together, in bytes. This is enough for the records of several
 /// socket reads from a fast producer. A subscriber that keeps up is at most a few such reads behind, so its lines are
 /// still in the cache.
 const KEPT_BYTES_MAX: usize = 2 << 20;
+
+/// The maximum size of the cached lines of event streams. It is larger, because thousands of streams would otherwise
+/// each make their own copy of a long record.
+const KEPT_EVENTS_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum size in bytes of a batch whose lines are cached for event streams. The longest HTTP request fits.
+const EVENTS_BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of batches whose lines are cached, even if the batches are small. The limit is low,
 /// because the cache is searched linearly.
@@ -51,6 +58,27 @@ const NEAR_RECORDS: u64 = 16 << 10;
 /// About how many more bytes a record takes as a MESSAGE line than in a batch. Every line repeats the topic's name,
 /// whereas a batch stores it only once.
 const LINE_BYTES: usize = 48;
+
+/// During a long reply, the buffer is written to the socket whenever it holds this many bytes. With writes of this
+/// size, the system call costs only a small fraction of a microsecond for each line.
+pub const LARGE: usize = 64 << 10;
+
+/// The size of a page of memory in bytes.
+const PAGE_BYTES: usize = 4096;
+
+/// Reserves `room` bytes in an empty buffer. In a large buffer, the data is aligned to a page boundary,
+/// because the kernel copies large writes several times more slowly from most other addresses.
+pub fn make_room(bytes: &mut Vec<u8>, room: usize) {
+    debug_assert!(bytes.is_empty(), "what is there would be moved");
+    if bytes.capacity().max(room) < LARGE {
+        return bytes.reserve_exact(room);
+    }
+    bytes.reserve_exact(PAGE_BYTES + room);
+    let pad = bytes.as_ptr().align_offset(PAGE_BYTES);
+    if pad < PAGE_BYTES {
+        bytes.resize(pad, 0);
+    }
+}
 
 /// The records of a batch, encoded as MESSAGE lines.
 pub struct BatchLines {
@@ -139,6 +167,41 @@ impl SharedLines {
         Subscriber(self.clone())
     }
 
+    /// Returns the number of subscribers.
+    pub fn subscribers(&self) -> usize {
+        self.state.lock().subscribers
+    }
+
+    /// Returns the lines of a committed batch for event streams. `put` writes the line of a record, given its offset
+    /// and its topic. Returns `None` if the batch is not shared. The stream then encodes the records that it wants.
+    ///
+    /// # Errors
+    /// When the stored data cannot be decoded.
+    pub fn of_events(
+        &self,
+        due: &Due<'_>,
+        batch: &Batch,
+        put: impl FnMut(&mut Vec<u8>, Offset, &[u8], &Numbered<'_>),
+    ) -> Result<Option<Arc<BatchLines>>, BodyError> {
+        let header = &batch.header;
+        let entry = (due.partition, header.index, header.term, true);
+        let mut state = self.state.lock();
+        if let Some(known) = state.kept.iter().rev().find(|known| known.entry == entry) {
+            return Ok(Some(known.clone()));
+        }
+        // A stream reads a long batch in many steps. Only the first may encode it, in case it does not stay cached.
+        let is_shared = state.subscribers > 1
+            && due.from <= header.base_offset
+            && due.end.0.saturating_sub(header.base_offset.0) <= NEAR_RECORDS
+            && batch.body.len() <= EVENTS_BATCH_BYTES_MAX;
+        if !is_shared {
+            return Ok(None);
+        }
+        let lines = Arc::new(state.numbers.encode_with(entry, batch, put)?);
+        state.keep(lines.clone(), KEPT_EVENTS_BYTES_MAX);
+        Ok(Some(lines))
+    }
+
     /// Returns the MESSAGE lines of a committed batch, with or without record headers. All subscribers normally share
     /// these lines. A batch that is large or far behind the high watermark `end` is encoded for this subscriber alone.
     /// Its lines are then tagged with topic ids from the subscriber's private table `own`.
@@ -167,17 +230,17 @@ impl SharedLines {
         // takes less time than if each of them encoded the batch again.
         let lines = Arc::new(state.numbers.encode(entry, batch)?);
         if state.subscribers > 1 {
-            state.keep(lines.clone());
+            state.keep(lines.clone(), KEPT_BYTES_MAX);
         }
         Ok(lines)
     }
 }
 
 impl KeptLines {
-    fn keep(&mut self, lines: Arc<BatchLines>) {
+    fn keep(&mut self, lines: Arc<BatchLines>, bytes_max: usize) {
         self.kept_bytes += lines.cost;
         self.kept.push_back(lines);
-        while self.kept_bytes > KEPT_BYTES_MAX || self.kept.len() > KEPT_MAX {
+        while self.kept_bytes > bytes_max || self.kept.len() > KEPT_MAX {
             let Some(oldest) = self.kept.pop_front() else { break };
             self.kept_bytes -= oldest.cost;
         }
@@ -188,6 +251,9 @@ impl KeptLines {
         self.numbers.forget();
     }
 }
+
+/// A stored record, whose topic is given by its name and by its numeric id.
+pub type Numbered<'a> = Stored<'a, (&'a [u8], u32)>;
 
 /// Gives each topic a numeric id. A subscriber caches whether it wants each topic, and uses the id as an index into
 /// that cache.
@@ -224,6 +290,19 @@ impl Numbers {
     }
 
     fn encode(&mut self, entry: Entry, batch: &Batch) -> Result<BatchLines, BodyError> {
+        let mut messages = MessageLines::of(entry.0, entry.3);
+        self.encode_with(entry, batch, |text, offset, topic, record| {
+            messages.put(text, topic, offset, (record.key, record.payload), record.extras);
+        })
+    }
+
+    #[inline]
+    fn encode_with(
+        &mut self,
+        entry: Entry,
+        batch: &Batch,
+        mut put: impl FnMut(&mut Vec<u8>, Offset, &[u8], &Numbered<'_>),
+    ) -> Result<BatchLines, BodyError> {
         // `self.of` maps each topic to a numeric id. When it is full, it is cleared only here, between batches, because
         // a topic's id must not change within a batch.
         if self.of.len() >= NUMBERS_MAX {
@@ -234,15 +313,13 @@ impl Numbers {
         make_room(&mut text, batch.body.len() + count * LINE_BYTES);
         let start = text.len();
         let mut lines = Vec::with_capacity(count.min(batch.body.len()));
-        let mut messages = MessageLines::of(entry.0, entry.3);
         let mut records = batch.stored_records();
         let base = batch.header.base_offset;
         let mut offset = base;
         while let Some(record) = records.next(|topic| Some((topic, self.number(topic)))) {
             let record = record?;
             let (topic, number) = record.topic;
-            let content = (record.key, record.payload);
-            messages.put(&mut text, topic, offset, content, record.extras);
+            put(&mut text, offset, topic, &record);
             // The length of `text` fits into 32 bits, because the lines of a batch are shorter than a gigabyte
             // (`BODY_BYTES_MAX`).
             lines.push(((text.len() - start) as u32, number));
@@ -339,6 +416,18 @@ pub(super) mod tests {
                 let all: usize = lines.text().iter().filter(|byte| **byte == b'\n').count();
                 prop_assert_eq!(all, records.len());
             }
+        }
+    }
+
+    #[test]
+    fn large_writes_begin_at_a_page() {
+        for room in [0, 1, LARGE - 1, LARGE, 10 * LARGE + 1] {
+            let mut bytes = Vec::new();
+            make_room(&mut bytes, room);
+            let start = bytes.len();
+            assert!(bytes.capacity() >= start + room);
+            let at_page = (start + bytes.as_ptr().addr()).is_multiple_of(PAGE_BYTES);
+            assert!(if room < LARGE { start == 0 } else { at_page }, "{room}");
         }
     }
 

@@ -1,0 +1,181 @@
+//! Writes the server-sent events of one stream, and knows the position that they have reached.
+//!
+//! ```text
+//! id: 0:46,1:49
+//! data: {"topic":"news","partition":0,"offset":45,"time":1795233755011,"key":"news","data":"hello"}
+//! ```
+//!
+//! The id holds the next offset of every partition. So a client can continue after any event, at any broker. The id
+//! differs between streams. The `data` line does not, so it is encoded once for all of them ([`SharedLines`]).
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::io::Write;
+
+use aklight_common::record::Stored;
+use aklight_common::{Offset, PartitionId};
+use aklight_store::reading::{Batch, Due, Live};
+use aklight_store::{Access, StoreError};
+use bytes::Bytes;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::content::Encoding;
+use crate::doors::shared::{BatchLines, SharedLines};
+
+/// One read of the log produces about this many bytes of events, for all partitions together. A client that stops
+/// reading leaves no more than that in the broker's memory, besides one long record of each partition.
+const READ_BYTES: usize = 32 << 10;
+
+/// A shared line of this length is not copied. Copying a shorter one is cheaper, and does not keep its batch in memory.
+const LONG_LINE_BYTES: usize = 8 << 10;
+
+#[derive(Serialize)]
+struct Shown<'a> {
+    topic: Cow<'a, str>,
+    partition: u32,
+    offset: u64,
+    time: u64,
+    key: Option<Cow<'a, str>>,
+    data: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<(&'a str, Cow<'a, str>)>,
+    #[serde(skip_serializing_if = "Encoding::is_text")]
+    encoding: Encoding,
+}
+
+/// Writes the `data` line of a record, and the empty line that ends its event. Returns their length.
+fn put_data<T>(
+    out: &mut Vec<u8>,
+    at: (PartitionId, Offset),
+    topic: &[u8],
+    record: &Stored<'_, T>,
+) -> usize {
+    let Stored { key, payload, extras, time_us, .. } = *record;
+    let encoding = Encoding::of(key, payload, extras);
+    let shown = Shown {
+        topic: String::from_utf8_lossy(topic),
+        partition: at.0.0,
+        offset: at.1.0,
+        time: time_us / 1000,
+        key: (!extras.has_null_key()).then(|| encoding.show(key)),
+        data: (!extras.has_null_payload()).then(|| encoding.show(payload)),
+        headers: extras.headers().map(|(name, value)| (name, encoding.show(value))).collect(),
+        encoding,
+    };
+    let start = out.len();
+    out.extend_from_slice(b"data: ");
+    // Writing into memory cannot fail. The JSON is one line, because it escapes all line breaks.
+    let _ = serde_json::to_writer(&mut *out, &shown);
+    out.extend_from_slice(b"\n\n");
+    out.len() - start
+}
+
+/// The events that wait to be sent.
+pub(super) struct Events {
+    /// For each partition, the offset at which a client continues after the last event.
+    positions: Vec<Offset>,
+    /// For each partition, the number of bytes that the present read may still add.
+    rooms: Vec<usize>,
+    pieces: VecDeque<Bytes>,
+    /// The bytes after the last piece.
+    last: Vec<u8>,
+}
+
+impl Events {
+    pub(super) fn new(positions: Vec<Offset>) -> Self {
+        let rooms = vec![0; positions.len()];
+        Self { positions, rooms, pieces: VecDeque::new(), last: Vec::new() }
+    }
+
+    /// Returns the next bytes to send.
+    pub(super) fn pop(&mut self) -> Option<Bytes> {
+        let last = || (!self.last.is_empty()).then(|| std::mem::take(&mut self.last).into());
+        self.pieces.pop_front().or_else(last)
+    }
+
+    /// Adds an event that is not a record.
+    pub(super) fn say(&mut self, name: &str, data: &Value) {
+        self.put_id();
+        let _ = write!(self.last, "event: {name}\ndata: {data}\n\n");
+    }
+
+    /// Adds the id of the next event. Returns its length.
+    fn put_id(&mut self) -> usize {
+        let start = self.last.len();
+        for (partition, offset) in self.positions.iter().enumerate() {
+            let before = if partition == 0 { "id: " } else { "," };
+            let _ = write!(self.last, "{before}{partition}:{offset}");
+        }
+        self.last.push(b'\n');
+        self.last.len() - start
+    }
+
+    /// Adds a line that is encoded already. Returns its length.
+    fn put_shared(&mut self, lines: &BatchLines, line: usize) -> usize {
+        let (start, end) = (lines.start(line), lines.start(line + 1));
+        if end - start < LONG_LINE_BYTES {
+            self.last.extend_from_slice(&lines.text()[start..end]);
+        } else {
+            let before = std::mem::take(&mut self.last).into();
+            self.pieces.extend([before, lines.text().slice(start..end)]);
+        }
+        end - start
+    }
+
+    /// Prepares for a read of the log. Each partition gets an equal share, so that a busy one hides no other.
+    pub(super) fn begin_read(&mut self) {
+        let share = READ_BYTES.div_ceil(self.rooms.len());
+        self.rooms.fill(share);
+    }
+
+    /// Moves the positions past the records that a complete read has skipped.
+    pub(super) fn end_read(&mut self, live: &Live) {
+        for (position, partition) in self.positions.iter_mut().zip(0..) {
+            *position = live.next(PartitionId(partition));
+        }
+    }
+
+    /// Adds the wanted records of a batch while there is room. Returns their number, and the offset at which the next
+    /// read must continue.
+    pub(super) fn take(
+        &mut self,
+        due: &Due<'_>,
+        batch: &Batch,
+        store: &Access,
+        shared: &SharedLines,
+    ) -> Result<(u64, Offset), StoreError> {
+        let (partition, at, base) =
+            (due.partition, due.partition.0 as usize, batch.header.base_offset);
+        let decide = |topic| {
+            let wanted = std::str::from_utf8(topic).ok().filter(|topic| due.is_wanted(topic));
+            Some(wanted.map(|name| (topic, store.deleted_before(name, partition).max(due.from))))
+        };
+        // The lines are looked up for the first wanted record, so a batch that no stream wants is never encoded.
+        let (mut records, mut lines) = (batch.stored_records(), None);
+        let (mut sent, mut next) = (0, base);
+        while self.rooms[at] > 0
+            && let Some(record) = records.next(decide)
+        {
+            let (record, offset) = (record?, next);
+            next = offset.next();
+            let Some((topic, _)) = record.topic.filter(|(_, from)| offset >= *from) else {
+                continue;
+            };
+            if lines.is_none() {
+                lines = Some(shared.of_events(due, batch, |out, offset, topic, record| {
+                    put_data(out, (partition, offset), topic, record);
+                })?);
+            }
+            self.positions[at] = next;
+            let mut bytes = self.put_id();
+            bytes += match lines.as_ref().and_then(Option::as_ref) {
+                Some(lines) => self.put_shared(lines, (offset.0 - base.0) as usize),
+                None => put_data(&mut self.last, (partition, offset), topic, &record),
+            };
+            self.rooms[at] = self.rooms[at].saturating_sub(bytes);
+            sent += 1;
+        }
+        Ok((sent, next.max(due.from)))
+    }
+}

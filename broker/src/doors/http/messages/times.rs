@@ -1,0 +1,111 @@
+//! Reads the durations and the times in requests. Each can be a text or, in JSON, a number.
+
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+/// The maximum length of a duration. `humantime` panics for some longer texts, which overflow its seconds.
+const DURATION_BYTES_MAX: usize = 20;
+
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged, expecting = "a duration or a time must be a number or a text")]
+pub(super) enum NumberOrText {
+    Number(f64),
+    Text(String),
+}
+
+impl NumberOrText {
+    fn into_text(self) -> String {
+        match self {
+            Self::Number(number) => number.to_string(),
+            Self::Text(text) => text,
+        }
+    }
+}
+
+/// A duration in milliseconds. It is written as in `20s` or `500ms`. A bare number means seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "NumberOrText")]
+pub(super) struct Span(pub(super) u64);
+
+impl Span {
+    /// Returns the milliseconds for a setting of 32 bits. The store refuses the largest value, and names its limit.
+    pub(super) fn short_ms(self) -> u32 {
+        u32::try_from(self.0).unwrap_or(u32::MAX)
+    }
+
+    fn with_unit(text: &str) -> Option<Self> {
+        let text = Some(text).filter(|text| text.len() <= DURATION_BYTES_MAX)?;
+        humantime::parse_duration(text).ok()?.as_millis().try_into().ok().map(Self)
+    }
+}
+
+impl TryFrom<NumberOrText> for Span {
+    type Error = &'static str;
+
+    fn try_from(given: NumberOrText) -> Result<Self, Self::Error> {
+        let text = given.into_text();
+        let span = match text.parse::<f64>() {
+            Ok(seconds) => (seconds.is_finite() && seconds >= 0.0)
+                .then(|| Self((seconds * 1000.0).round() as u64)),
+            Err(_) => Self::with_unit(&text),
+        };
+        span.ok_or("write a duration as in 20s, 500ms or 2h, or as a number of seconds")
+    }
+}
+
+/// A time in the past.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "NumberOrText")]
+pub(super) enum Since {
+    /// Unix milliseconds.
+    At(u64),
+    Ago(Span),
+}
+
+impl Since {
+    /// Returns the time in microseconds since the Unix epoch.
+    pub(super) const fn us(self, now_us: u64) -> u64 {
+        match self {
+            Self::At(ms) => ms.saturating_mul(1000),
+            Self::Ago(Span(ms)) => now_us.saturating_sub(ms.saturating_mul(1000)),
+        }
+    }
+}
+
+impl TryFrom<NumberOrText> for Since {
+    type Error = &'static str;
+
+    fn try_from(given: NumberOrText) -> Result<Self, Self::Error> {
+        let text = given.into_text();
+        let date = || text.parse::<jiff::Timestamp>().ok();
+        let at_ms = (text == "start").then_some(0).or_else(|| text.parse().ok());
+        let at_ms = at_ms.or_else(|| Some(date()?.as_millisecond().try_into().unwrap_or(0)));
+        at_ms.map(Self::At).or_else(|| Span::with_unit(&text).map(Self::Ago)).ok_or(
+            "write a time as start, as in 2h for two hours ago, as in 2026-12-24T18:00:00Z, or as Unix milliseconds",
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_bare_duration_is_seconds() {
+        for (given, ms) in [(json!("20"), 20_000), (json!(0.5), 500), (json!("1m 500ms"), 60_500)] {
+            assert_eq!(from_value::<Span>(given).ok(), Some(Span(ms)));
+        }
+        for wrong in ["", "-1", "NaN", "inf", "soon", "18446744073709551615s1000ms"] {
+            assert!(from_value::<Span>(json!(wrong)).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_bare_time_is_unix_milliseconds() {
+        let us = |given| from_value::<Since>(given).expect("a time").us(5_000_000);
+        assert_eq!([us(json!(7)), us(json!("7")), us(json!("start"))], [7000, 7000, 0]);
+        assert_eq!([us(json!("2s")), us(json!("1970-01-01T00:00:01Z"))], [3_000_000, 1_000_000]);
+    }
+}

@@ -1,0 +1,416 @@
+//! Tests topics and queues over REST, against real brokers.
+
+mod support;
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+
+use aklight_auth::{SECRET_FILE, Secrets};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use support::{BrokerProcess, PATIENCE, holds, try_http, wait_for, wait_until};
+
+const JOBS: &str = "/messages/messages/queue/jobs";
+const TOPIC: &str = "/messages/messages/topic";
+
+fn start(flags: &[&str]) -> (TempDir, BrokerProcess, Client) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = BrokerProcess::start_with(folder.path(), flags);
+    let mut client = Client { address: broker.http, headers: String::new() };
+    if flags.contains(&"--closed") {
+        let secrets = Secrets::read(&folder.path().join(SECRET_FILE)).expect("readable");
+        let key = secrets.expect("a secret").key("root", 0);
+        client = client.with(&format!("Authorization: Bearer {key}"));
+    }
+    (folder, broker, client)
+}
+
+/// Sends requests with some headers. Like `curl -d`, it does not declare a body as JSON.
+struct Client {
+    address: SocketAddr,
+    headers: String,
+}
+
+impl Client {
+    fn with(&self, header: &str) -> Self {
+        Self { address: self.address, headers: format!("{}{header}\r\n", self.headers) }
+    }
+
+    /// Creates a key, and returns a client that uses it.
+    fn with_rights(&self, id: &str, rights: &[&str]) -> Self {
+        let key = json!({"id": id, "rights": rights});
+        let key = self.with("Content-Type: application/json").ask("POST /auth/keys", key, 201);
+        let headers = format!("Authorization: Bearer {}\r\n", text(&key["key"]));
+        Self { address: self.address, headers }
+    }
+
+    fn raw(&self, request: &str, body: &str) -> (u16, String) {
+        let head = format!("{request} HTTP/1.1\r\n{}", self.headers);
+        try_http(self.address, &head, body).expect("HTTP is served")
+    }
+
+    #[track_caller]
+    fn ask(&self, request: &str, body: Value, status: u16) -> Value {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let (got, answer) = self.raw(request, &body);
+        assert_eq!(got, status, "{request}: {answer}");
+        serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{request}: {answer}"))
+    }
+
+    #[track_caller]
+    fn get(&self, path: &str) -> Value {
+        self.ask(&format!("GET {path}"), Value::Null, 200)
+    }
+
+    #[track_caller]
+    fn post(&self, path: &str, body: Value) -> Value {
+        self.ask(&format!("POST {path}"), body, 200)
+    }
+
+    /// Sends a GET without waiting for the answer. With HTTP/1.0, the answer is not cut into chunks.
+    fn begin(&self, path: &str) -> Stream {
+        let mut socket = TcpStream::connect(self.address).expect("it listens");
+        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n{}\r\n", self.headers);
+        socket.write_all(request.as_bytes()).expect("sent");
+        Stream { lines: BufReader::new(socket), id: String::new() }
+    }
+
+    fn subscribe(&self, pattern: &str) -> Stream {
+        let mut stream = self.begin(&format!("{TOPIC}/{pattern}"));
+        assert_eq!(stream.next().expect("a first event").0, "hello");
+        stream
+    }
+}
+
+struct Stream {
+    lines: BufReader<TcpStream>,
+    /// The id of the last event.
+    id: String,
+}
+
+impl Stream {
+    /// Returns the name and the data of the next event other than `alive`, or `None` at the end.
+    fn next(&mut self) -> Option<(String, Value)> {
+        let mut name = String::new();
+        for line in (&mut self.lines).lines() {
+            match line.expect("the stream goes on").split_once(": ") {
+                Some(("id", id)) => id.clone_into(&mut self.id),
+                Some(("event", event)) => event.clone_into(&mut name),
+                Some(("data", _)) if name == "alive" => name.clear(),
+                Some(("data", data)) => return Some((name, data.parse().expect("JSON"))),
+                _ => {}
+            }
+        }
+        None
+    }
+
+    #[track_caller]
+    fn record(&mut self) -> Value {
+        let (name, record) = self.next().expect("a record");
+        assert_eq!(name, "", "{record}");
+        record
+    }
+
+    /// Returns the body of an answer that is not a stream.
+    fn body(self) -> Value {
+        let line = self.lines.lines().map(|line| line.expect("an answer")).last();
+        line.expect("a body").parse().expect("JSON")
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("not a text: {value}"))
+}
+
+#[test]
+fn the_ten_lines_of_the_documentation_work() {
+    let (folder, broker, root) = start(&["--closed"]);
+    let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
+    root.with("Content-Type: application/json").ask("POST /auth/register", ada, 201);
+    let (_, lines) = include_str!("../../docs/http.md").split_once("```sh\n").expect("lines");
+    let (lines, _) = lines.split_once("```").expect("their end");
+    assert_eq!(lines.lines().filter(|line| line.contains("curl ")).count(), 10);
+    let output = folder.path().join("output");
+    let mut shell = Command::new("sh");
+    shell.arg("-ec").arg(lines.replace(":7070", &format!(":{}", broker.http.port())));
+    shell.env("no_proxy", "*").stdout(std::fs::File::create(&output).expect("a file"));
+    assert!(shell.status().expect("a shell").success());
+    // The subscription goes on in the background, until the broker ends.
+    wait_for("the event arrives", || holds(&output, br#""data":"order 17"}"#));
+    let output = std::fs::read_to_string(output).expect("text");
+    assert!(!output.contains("\"error\""), "{output}");
+    assert!(output.contains(r#""in_hand":0,"moving":0,"done":1"#), "{output}");
+}
+
+#[test]
+fn a_queue_is_created_changed_and_deleted() {
+    let (_folder, _broker, client) = start(&[]);
+    let new = json!({"name": "jobs", "hold_ms": 1000, "ttl_ms": 60_000, "attempts": null});
+    let queue = client.ask("POST /messages/queues", new.clone(), 201);
+    client.ask("POST /messages/queues", new, 409);
+    assert_eq!(client.get("/messages/queues"), json!({"queues": [queue]}));
+    let change = json!({"ttl_ms": null, "attempts": 2, "dead": "failed"});
+    assert_eq!(
+        client.ask("PATCH /messages/queues/jobs", change, 200)["settings"],
+        json!({"hold_ms": 1000, "delay_ms": 0, "ttl_ms": null, "attempts": 2, "dead": "failed", "labels": {}})
+    );
+    client.post(JOBS, json!([{"data": "a"}, {"data": "b", "delay": "1h"}]));
+    let counts = || client.get("/messages/queues/jobs")["counts"].clone();
+    assert_eq!([&counts()["waiting"], &counts()["delayed"]], [1, 1]);
+    client.post("/messages/queues/jobs/purge", Value::Null);
+    assert_eq!(counts()["done"], 2);
+    client.ask("DELETE /messages/queues/jobs", Value::Null, 200);
+    for method in ["GET", "PATCH", "DELETE"] {
+        client.ask(&format!("{method} /messages/queues/jobs"), Value::Null, 404);
+    }
+}
+
+#[test]
+fn a_message_is_returned_dies_comes_back_and_is_finished() {
+    let (_folder, _broker, client) = start(&[]);
+    client.ask("POST /messages/queues", json!({"name": "jobs", "attempts": 2}), 201);
+    let sent = json!({"data": {"n": 1}, "group": "g", "dedup": "d", "attributes": {"a": "b"}});
+    let ids = client.post(JOBS, json!([sent, sent]))["ids"].clone();
+    assert_eq!(ids[0], ids[1], "the second is a duplicate");
+    let take = || client.get(&format!("{JOBS}?wait=20&hold=1h&max=10"))["messages"][0].clone();
+    let path = |message: &Value, verb| format!("{JOBS}/{}/{verb}", text(&message["receipt"]));
+    let first = take();
+    assert_eq!(
+        [&first["data"], &first["group"], &first["attributes"]["a"]],
+        [r#"{"n":1}"#, "g", "b"]
+    );
+    client.post(&path(&first, "hold"), Value::Null);
+    client.post(&path(&first, "return"), Value::Null);
+    let second = take();
+    assert_eq!((&second["id"], &second["attempt"]), (&ids[0], &json!(2)));
+    client.ask(&format!("POST {}", path(&first, "hold")), json!({"hold": 5}), 409);
+    client.post(&path(&second, "return"), json!({"reason": "no luck"}));
+    wait_for("the dead letter is moved back", || {
+        client.raw("POST /messages/queues/jobs.dead/redrive", "").1 == r#"{"moved":1}"#
+    });
+    client.post(&path(&take(), "done"), Value::Null);
+    assert_eq!(client.get(JOBS), json!({"messages": []}));
+}
+
+#[test]
+fn any_bytes_arrive_as_they_were_sent() {
+    let (_folder, _broker, client) = start(&[]);
+    let message = json!({"data": "/wAK", "attributes": {"a": "Yg=="}, "encoding": "base64"});
+    let long = "x".repeat(1_000_000);
+    client.post(JOBS, json!([message, {"data": long}]));
+    let got = client.get(&format!("{JOBS}?max=2&ack=auto"))["messages"].clone();
+    for (field, value) in message.as_object().expect("an object") {
+        assert_eq!(&got[0][field], value);
+    }
+    assert!(got[1]["data"] == long && got[1].get("encoding").is_none());
+    assert_eq!(client.get("/messages/queues/jobs")["counts"]["done"], 2);
+
+    let streams = [client.subscribe("t"), client.subscribe("t")];
+    let record = json!({"data": "/wAK", "key": "aw==", "headers": [["a", ""], ["a", "Yg=="]], "encoding": "base64"});
+    let stored = client.post(&format!("{TOPIC}/t"), json!([record, {"data": long, "key": "k"}]));
+    for mut stream in streams {
+        let got = stream.record();
+        let fields =
+            [&record, &stored["records"][0]].map(|all| all.as_object().expect("an object"));
+        fields.into_iter().flatten().for_each(|(field, value)| assert_eq!(&got[field], value));
+        assert!(stream.record()["data"] == long);
+    }
+}
+
+#[test]
+fn neither_head_nor_another_site_takes_or_sends_a_message() {
+    let (_folder, _broker, client) = start(&[]);
+    client.post(JOBS, json!({"data": "precious"}));
+    assert_eq!(client.raw(&format!("HEAD {JOBS}?ack=auto"), "").0, 405);
+    let browser = client.with("User-Agent: Mozilla/5.0");
+    browser.ask(&format!("GET {JOBS}?ack=auto"), Value::Null, 403);
+    for origin in ["Origin: http://evil.example", "Origin: null"] {
+        browser.with(origin).ask(&format!("POST {JOBS}"), json!({"data": "x"}), 403);
+    }
+    let got = browser.with("X-AKLight-Take: 1").get(&format!("{JOBS}?max=9"))["messages"].clone();
+    assert_eq!((got.as_array().map(Vec::len), &got[0]["attempt"]), (Some(1), &json!(1)));
+}
+
+#[test]
+fn more_workers_can_wait_than_there_are_turns_or_places_for_strangers() {
+    let (_folder, _broker, client) = start(&[]);
+    let wait = |_| {
+        let worker = client.begin(&format!("{JOBS}?wait=5m"));
+        // This keeps the test from opening more connections than the broker has looked at.
+        assert_eq!(client.raw("GET /livez", "").0, 200);
+        worker
+    };
+    let workers: Vec<_> = (0..100).map(wait).collect();
+    client.get("/api/last?match=a");
+    client.post(JOBS, (0..100).map(|n| json!({"data": n})).collect());
+    let got = workers.into_iter().map(|worker| worker.body()["messages"][0]["data"].clone());
+    let mut got: Vec<u32> = got.map(|data| text(&data).parse().expect("a number")).collect();
+    got.sort_unstable();
+    assert_eq!(got, Vec::from_iter(0..100));
+}
+
+#[test]
+fn a_stream_continues_after_any_event_without_loss_or_repeat() {
+    let (_folder, _broker, client) = start(&["--partitions", "3"]);
+    let (mut first, _other) = (client.subscribe("a/+"), client.subscribe("a/%23"));
+    // The records are many times as long as one read of a stream.
+    let record = |n: u32| json!({"data": format!("{n:01000}"), "key": n.to_string()});
+    for (topic, range) in [("a/x", 0..150), ("b", 900..950), ("a/y", 150..300)] {
+        client.post(&format!("{TOPIC}/{topic}"), range.map(record).collect());
+    }
+    let (mut id, mut got) = (first.id.clone(), Vec::new());
+    let number = |record: Value| text(&record["data"]).parse::<u32>().expect("a number");
+    for events in [0, 1, 7, 100, 192] {
+        let mut stream = client.with(&format!("Last-Event-ID: {id}")).subscribe("a/+?from=start");
+        got.extend((0..events).map(|_| number(stream.record())));
+        id = stream.id;
+    }
+    for mut got in [got, (0..300).map(|_| number(first.record())).collect()] {
+        got.sort_unstable();
+        assert_eq!(got, Vec::from_iter(0..300));
+    }
+    let mut stream = client.subscribe(&format!("a/+?offset={id}"));
+    client.post(&format!("{TOPIC}/a/z"), json!({"data": "last"}));
+    let last = stream.record();
+    assert_eq!(last["data"], "last");
+    let mut since = client.subscribe(&format!("a/z?from={}", last["time"]));
+    assert_eq!(since.record(), last);
+}
+
+#[test]
+fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
+    let (_folder, _broker, client) = start(&[]);
+    let (stalled, reading) = (client.subscribe("t"), client.subscribe("t"));
+    // This is more than the buffers of a socket hold.
+    let body = format!(r#"{{"data":"{}"}}"#, "x".repeat(1_000_000));
+    (0..8).for_each(|_| assert_eq!(client.raw(&format!("POST {TOPIC}/t"), &body).0, 200));
+    for mut stream in [reading, stalled] {
+        let first = stream.record()["offset"].as_u64().expect("an offset");
+        (1..8).for_each(|n| assert_eq!(stream.record()["offset"], first + n));
+    }
+}
+
+#[test]
+fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_records() {
+    let (folder, broker, client) = start(&[]);
+    client.ask("POST /messages/topics", json!({"name": "a/empty"}), 201);
+    client.post(&format!("{TOPIC}/a/b"), json!([{"data": "old"}, {"data": "old"}]));
+    for name in ["a/empty", "a/b"] {
+        client.ask("POST /messages/topics", json!({"name": name}), 409);
+    }
+    client.ask("DELETE /messages/topics/a/b", Value::Null, 200);
+    broker.kill();
+    let broker = BrokerProcess::start(folder.path());
+    let client = Client { address: broker.http, ..client };
+    let listed = || client.get("/messages/topics?match=a/%23")["topics"].clone();
+    assert_eq!(listed(), json!([{"name": "a/empty", "records": 0}]));
+    client.ask("DELETE /messages/topics/a/b", Value::Null, 404);
+    client.ask("DELETE /messages/topics/a/empty", Value::Null, 200);
+    client.post(&format!("{TOPIC}/a/b"), json!({"data": "new"}));
+    assert_eq!(listed(), json!([{"name": "a/b", "records": 1}]));
+    assert_eq!(client.subscribe("a/b?offset=0").record()["data"], "new");
+    assert_eq!(broker.connect().listing("TOPICS|a/b")[0], "TOPIC|a/b|3", "the log keeps them");
+}
+
+#[test]
+fn a_consumer_is_set_back_to_a_time_unless_it_is_connected() {
+    let (_folder, broker, client) = start(&["--partitions", "1"]);
+    let (mut consumer, mut stream) = (broker.connect(), client.subscribe("t"));
+    assert_eq!(consumer.ask("REGISTER_CONSUMER|c|1"), "OK|0:0");
+    let mut publish = || {
+        client.post(&format!("{TOPIC}/t"), json!({"data": ""}));
+        stream.record()
+    };
+    let first = publish();
+    let later =
+        wait_until("a later record", || Some(publish()).filter(|r| r["time"] != first["time"]));
+    let offset = later["offset"].as_u64().expect("an offset");
+    let lag = || client.get("/messages/consumers")["consumers"][0]["lag"].clone();
+    assert_eq!(lag(), offset + 1);
+    consumer.send(&format!("ACK|t|{offset}|0"));
+    wait_for("the acknowledgement is stored", || lag() == 0);
+    let (rewind, to) = ("POST /messages/consumers/c/rewind", json!({"to": later["time"]}));
+    client.ask(rewind, to.clone(), 409);
+    drop(consumer);
+    wait_for("the consumer is set back", || client.raw(rewind, &to.to_string()).0 == 200);
+    let unmoved = client.ask(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
+    assert_eq!(unmoved, json!({"id": "c", "offsets": [offset], "lag": 1}));
+    assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), format!("OK|0:{offset}"));
+    client.ask("POST /messages/consumers/nobody/rewind", to, 404);
+}
+
+#[test]
+fn rights_hold_for_each_topic_and_queue_and_a_revocation_ends_what_waits() {
+    let (_folder, broker, root) = start(&["--closed"]);
+    let shop = root.with_rights("shop", &["read shop/#", "write in/#", "work mine"]);
+    root.ask("POST /messages/topics", json!({"name": "secret"}), 201);
+    for (request, body) in [
+        (format!("GET {TOPIC}/secret"), Value::Null),
+        (format!("POST {TOPIC}/shop/a"), json!({"data": ""})),
+        ("POST /messages/topics".to_owned(), json!({"name": "shop/a"})),
+        ("DELETE /messages/topics/in/a".to_owned(), Value::Null),
+        ("DELETE /messages/topics/shop/a".to_owned(), Value::Null),
+        ("POST /messages/consumers/c/rewind".to_owned(), json!({"to": "1h"})),
+        (format!("POST {JOBS}"), json!({"data": ""})),
+        (format!("GET {JOBS}"), Value::Null),
+        (format!("POST {JOBS}/0.1/done"), Value::Null),
+    ] {
+        shop.ask(&request, body, 403);
+    }
+    assert_eq!(shop.get("/messages/topics")["topics"], json!([]));
+    let worker = shop.begin("/messages/messages/queue/mine?wait=5m");
+    let (mut limited, mut all) = (shop.subscribe("%23"), root.subscribe("other"));
+    for topic in ["secret", "shop/a"] {
+        root.post(&format!("{TOPIC}/{topic}"), json!({"data": "", "key": "k"}));
+    }
+    assert_eq!(limited.record()["topic"], "shop/a");
+    root.ask("DELETE /auth/keys/shop", Value::Null, 200);
+    assert_eq!(limited.next().expect("a reason").0, "cut");
+    assert_eq!((limited.next(), &worker.body()["status"]), (None, &json!(401)));
+    assert!(broker.terminate().success());
+    assert_eq!(all.next(), Some(("cut".to_owned(), json!({"error": "the broker is stopping"}))));
+}
+
+#[test]
+fn what_makes_no_sense_is_refused_with_a_problem() {
+    let (_folder, _broker, client) = start(&[]);
+    client.ask("POST /messages/queues", json!({"name": "jobs"}), 201);
+    let too_long = format!(r#"{{"data":"{}"}}"#, "x".repeat((1 << 20) + 1));
+    let bodies = ["", "{", "[]", "[[1]]", "7", r#"{"data":1,"x":1}"#, r#"{"data":"\ud800"}"#];
+    let more = [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((2 << 20) + 1)];
+    let mut wrong = Vec::new();
+    for path in [JOBS, &format!("{TOPIC}/t")] {
+        wrong.extend(bodies.iter().chain(&more).map(|body| (format!("POST {path}"), *body)));
+    }
+    for query in ["max=0", "max=10001", "max=x", "wait=6m", "wait=-1", "hold=1e99", "ack=1", "x=1"]
+    {
+        wrong.push((format!("GET {JOBS}?{query}"), ""));
+    }
+    for rest in ["a%23", "%ff", "t?from=x", "t?offset=9:0", "t?offset=0:999", "t?from=0&offset=0"] {
+        wrong.push((format!("GET {TOPIC}/{rest}"), ""));
+    }
+    wrong.extend([
+        (format!("POST {JOBS}"), r#"{"data":"","attributes":{"$from":"x"}}"#),
+        (format!("POST {JOBS}"), r#"{"data":"","delay":"99years"}"#),
+        (format!("POST {JOBS}/x/done"), ""),
+        (format!("POST {JOBS}/0.1/hold"), r#"{"hold":"13h"}"#),
+        (format!("POST {JOBS}/0.1/hold?hold=5"), ""),
+        (format!("POST {JOBS}/0.1/return"), r#"{"delay":"99years"}"#),
+        (format!("POST {TOPIC}/$queue/jobs"), r#"{"data":""}"#),
+        (format!("POST {TOPIC}/a/+"), r#"{"data":""}"#),
+        ("POST /messages/queues".to_owned(), "{}"),
+        ("POST /messages/queues".to_owned(), r#"{"name":"a","attempts":0}"#),
+        ("PATCH /messages/queues/jobs".to_owned(), r#"{"name":"b"}"#),
+        ("GET /messages/queues/a%20b".to_owned(), ""),
+        ("POST /messages/topics".to_owned(), r#"{"name":"a//b"}"#),
+        ("DELETE /messages/topics/$SYS/audit".to_owned(), ""),
+    ]);
+    for (request, body) in wrong {
+        let (status, answer) = client.raw(&request, body);
+        let shown = &body[..body.len().min(50)];
+        assert!(status == 400 && answer.contains(r#""detail":"#), "{request} {shown}: {answer}");
+    }
+}

@@ -1,0 +1,168 @@
+//! Topics as things that can be created, listed and deleted, and the positions from which a reader follows them.
+//!
+//! The log knows a topic only by its records. The registry in the metadata (`sessions/topics.rs`) adds the created
+//! topics and subtracts the deleted records. Only the methods of this file look at it. All other reads show the log as
+//! it is.
+
+use std::collections::BTreeMap;
+
+use aklight_common::{Offset, PartitionId, Pattern, Topic};
+
+use super::Access;
+use crate::control;
+use crate::error::StoreError;
+use crate::partition::Partition;
+use crate::partition::topics::TopicStats;
+use crate::read::barrier::{self, READ_WAIT};
+use crate::read::span;
+use crate::sessions::{Deleted, SessionError};
+
+/// Where a reader begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Start {
+    /// With the next new record.
+    End,
+    /// With the first record that was received at or after this time, in microseconds since the Unix epoch.
+    Time(u64),
+    /// At this offset in every partition, or at the nearest one that the partition has.
+    Offset(Offset),
+    /// Exactly at these offsets. A partition that is not named begins at its end.
+    Positions(Vec<(PartitionId, Offset)>),
+}
+
+impl Access {
+    /// Returns the offset in each partition at which a reader begins.
+    ///
+    /// # Errors
+    /// When a position names a partition or an offset that the cluster does not have.
+    pub async fn positions(&self, start: Start) -> Result<Vec<Offset>, StoreError> {
+        let partitions = &self.store.partitions;
+        let is_current = self.catch_up().await.is_ok();
+        let mut positions = partitions.ends();
+        let each = |find: &dyn Fn(&Partition) -> Offset| partitions.iter().map(find).collect();
+        let named = match start {
+            Start::End => return Ok(positions),
+            Start::Time(us) => return Ok(each(&|partition| span::first_since(partition, us))),
+            Start::Offset(offset) => return Ok(each(&|of| offset.max(of.start()).min(of.end()))),
+            Start::Positions(named) => named,
+        };
+        for (id, offset) in named {
+            let end = partitions.find(id)?.end();
+            // A broker that is cut off cannot tell a wrong offset from one that it has not received yet.
+            if is_current && offset > end {
+                return Err(StoreError::OutOfRange(format!(
+                    "partition {id} has no offset {offset} yet: the next to be written is {end}"
+                )));
+            }
+            positions[id.0 as usize] = offset;
+        }
+        Ok(positions)
+    }
+
+    /// Waits until this broker has all records and all metadata that any broker has committed.
+    pub(super) async fn catch_up(&self) -> Result<(), StoreError> {
+        let (records, metadata) = tokio::join!(
+            barrier::catch_up(&self.store.partitions, READ_WAIT),
+            self.store.sessions.group().barrier(READ_WAIT)
+        );
+        metadata.map_err(SessionError::from)?;
+        records.map_err(|why| {
+            StoreError::Unavailable(format!("the end of the log is not known: {why}"))
+        })
+    }
+
+    /// Returns the offset before which the records of a topic in a partition count as deleted.
+    #[must_use]
+    pub fn deleted_before(&self, topic: &str, partition: PartitionId) -> Offset {
+        self.store.sessions.metadata().topics(|topics| topics.deleted_before(topic, partition))
+    }
+
+    /// Like [`Self::topics`], but with the created topics and without the deleted records.
+    ///
+    /// # Errors
+    /// When the caller may read none of these topics.
+    pub async fn listed_topics(
+        &self,
+        pattern: &Pattern,
+    ) -> Result<BTreeMap<String, u64>, StoreError> {
+        let rights = self.check_reading(std::slice::from_ref(pattern))?;
+        // Without a majority, the list comes from this broker's copy.
+        drop(self.catch_up().await);
+        let mut counts: BTreeMap<_, _> = self.store.sessions.metadata().topics(|topics| {
+            let created = topics.created().filter(|topic| pattern.matches(topic));
+            created.map(|topic| (topic.to_owned(), 0)).collect()
+        });
+        for partition in self.store.partitions.iter() {
+            for topics in partition.topics.search(pattern) {
+                for (topic, stats) in topics {
+                    let records = self.records_left(partition, &topic, stats);
+                    if records > 0 {
+                        *counts.entry(topic).or_default() += records;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        counts.retain(|topic, _| rights.may_read(topic.as_bytes()));
+        Ok(counts)
+    }
+
+    /// Returns the number of a topic's records in a partition that do not count as deleted. The number is too low while
+    /// retention has removed some of the deleted records, but not all.
+    fn records_left(&self, partition: &Partition, topic: &str, stats: TopicStats) -> u64 {
+        match self.store.sessions.metadata().topics(|topics| topics.deleted(topic, partition.id)) {
+            Some(deleted) if stats.last < deleted.end => 0,
+            Some(deleted) if partition.start().0 < deleted.end => {
+                stats.records.saturating_sub(deleted.records).max(1)
+            }
+            _ => stats.records,
+        }
+    }
+
+    /// Returns the records that a deletion of a topic would hide, or `None` if the topic does not exist.
+    async fn find_topic(&self, topic: &Pattern) -> Result<Option<Vec<Deleted>>, StoreError> {
+        self.catch_up().await?;
+        let found = self.store.partitions.iter().filter_map(|partition| {
+            let (name, stats) = partition.topics.matching(topic).pop()?;
+            let (end, records) = (stats.last + 1, stats.records);
+            let deleted = Deleted { partition: partition.id.0, end, records };
+            (self.records_left(partition, &name, stats) > 0).then_some(deleted)
+        });
+        let found: Vec<_> = found.collect();
+        let is_created =
+            self.store.sessions.metadata().topics(|all| all.is_created(topic.as_str()));
+        Ok((is_created || !found.is_empty()).then_some(found))
+    }
+
+    /// Creates a topic. Returns false if it exists.
+    ///
+    /// # Errors
+    /// When the caller may not write to the topic, or the change cannot be stored.
+    pub async fn create_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
+        self.check_writing(topic.as_str())?;
+        if self.find_topic(&only(topic)?).await?.is_some() {
+            return Ok(false);
+        }
+        control::change_topic(&self.store, topic.as_str(), true, Vec::new()).await?;
+        Ok(true)
+    }
+
+    /// Deletes a topic, so that its present records count as deleted. Returns false if it does not exist.
+    ///
+    /// # Errors
+    /// When the caller may not both read and write the topic, or the change cannot be stored.
+    pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
+        let pattern = only(topic)?;
+        self.check_writing(topic.as_str())?;
+        self.check_reading(std::slice::from_ref(&pattern))?;
+        let Some(deleted) = self.find_topic(&pattern).await? else { return Ok(false) };
+        self.record(&format!("delete the topic {topic}"));
+        control::change_topic(&self.store, topic.as_str(), false, deleted).await?;
+        Ok(true)
+    }
+}
+
+/// Returns the pattern that matches only this topic.
+fn only(topic: &Topic) -> Result<Pattern, StoreError> {
+    Pattern::new(topic.as_str()).map_err(|error| StoreError::Invalid(error.to_string()))
+}

@@ -1,0 +1,30 @@
+//! Stores in the metadata that a topic was created or deleted.
+
+use super::level::raise;
+use crate::error::StoreError;
+use crate::sessions::{Deleted, LEVEL_QUEUES, MetaCommand, NOTES_MAX, TopicChange};
+use crate::store::Store;
+
+/// Notes whether a topic exists, and which of its records count as deleted.
+///
+/// # Errors
+/// When the registry is full, the metadata cannot be written, or a broker runs a release that does not know this
+/// command.
+pub async fn change_topic(
+    store: &Store,
+    name: &str,
+    exists: bool,
+    deleted: Vec<Deleted>,
+) -> Result<(), StoreError> {
+    raise(store, LEVEL_QUEUES).await?;
+    let starts = store.partitions.iter().map(|partition| partition.start().0).collect();
+    let change = TopicChange { name: name.to_owned(), exists, deleted, starts };
+    store.sessions.write(&MetaCommand::Topic(change.clone())).await?;
+    store.sessions.checkpoint_soon();
+    if store.sessions.metadata().topics(|topics| topics.has_applied(&change)) {
+        return Ok(());
+    }
+    Err(StoreError::Refused(format!(
+        "another request has changed the topic at the same time, or the cluster has reached its limit of {NOTES_MAX} created and deleted topics: a topic can be used without being created"
+    )))
+}

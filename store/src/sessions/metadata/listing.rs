@@ -1,0 +1,20 @@
+//! Shows the parts of the metadata that users list: the registry of topics, and the persistent consumers.
+
+use aklight_common::Offset;
+
+use super::MetadataMachine;
+use crate::sessions::topics::TopicRegistry;
+
+impl MetadataMachine {
+    /// Calls `look` with the created and the deleted topics. No command is applied meanwhile, so it must be short.
+    pub fn topics<T>(&self, look: impl FnOnce(&TopicRegistry) -> T) -> T {
+        look(&self.state.read().topics)
+    }
+
+    /// Returns all persistent consumers with their positions, ordered by id.
+    pub fn all_positions(&self) -> Vec<(String, Vec<Offset>)> {
+        let offsets = |positions: &[u64]| positions.iter().copied().map(Offset).collect();
+        let state = self.state.read();
+        state.consumers.iter().map(|(id, positions)| (id.clone(), offsets(positions))).collect()
+    }
+}

@@ -1,0 +1,161 @@
+//! The topics that users have created or deleted. This registry is a part of the metadata.
+//!
+//! A topic is only a name in its records, and the log cannot erase single records. So the registry holds what the log
+//! cannot say: that a topic without records exists, and that a topic's records up to an offset count as deleted.
+//!
+//! Invariants: the registry holds at most [`NOTES_MAX`] notes. Applying a change twice has the same effect as applying
+//! it once.
+
+use std::collections::BTreeMap;
+
+use aklight_common::{Offset, PartitionId};
+use serde::{Deserialize, Serialize};
+
+/// The maximum size of the registry, which is in every checkpoint. A created topic takes one note. A deleted one takes
+/// a note for each partition in which it had records.
+pub const NOTES_MAX: usize = 10_000;
+
+/// The deleted records of a topic in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deleted {
+    /// The partition.
+    pub partition: u32,
+    /// The offset after the last deleted record.
+    pub end: u64,
+    /// The number of the topic's records before `end`, at the time of the deletion.
+    pub records: u64,
+}
+
+/// Creates or deletes a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicChange {
+    /// The topic.
+    pub name: String,
+    /// Whether the topic exists afterwards.
+    pub exists: bool,
+    /// The records that count as deleted afterwards.
+    pub deleted: Vec<Deleted>,
+    /// The first offset of each partition. A full registry forgets the deletions that retention has overtaken.
+    pub starts: Vec<u64>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Notes {
+    is_created: bool,
+    deleted: Vec<Deleted>,
+}
+
+impl Notes {
+    fn count(&self) -> usize {
+        usize::from(self.is_created) + self.deleted.len()
+    }
+}
+
+/// The created and the deleted topics.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TopicRegistry(BTreeMap<String, Notes>);
+
+impl TopicRegistry {
+    /// Whether the registry has no notes.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the topics that were created, and not deleted since.
+    pub fn created(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, notes)| notes.is_created).map(|(name, _)| name.as_str())
+    }
+
+    /// Whether a topic was created, and not deleted since.
+    pub fn is_created(&self, topic: &str) -> bool {
+        self.0.get(topic).is_some_and(|notes| notes.is_created)
+    }
+
+    /// Returns the deleted records of a topic in a partition.
+    pub fn deleted(&self, topic: &str, partition: PartitionId) -> Option<Deleted> {
+        self.0.get(topic)?.deleted.iter().find(|deleted| deleted.partition == partition.0).copied()
+    }
+
+    /// Returns the offset before which the records of a topic in a partition count as deleted.
+    pub fn deleted_before(&self, topic: &str, partition: PartitionId) -> Offset {
+        Offset(self.deleted(topic, partition).map_or(0, |deleted| deleted.end))
+    }
+
+    /// Whether the registry shows the effect of a change.
+    pub fn has_applied(&self, change: &TopicChange) -> bool {
+        let is_noted = |deleted: &Deleted| {
+            self.deleted_before(&change.name, PartitionId(deleted.partition)).0 >= deleted.end
+        };
+        self.is_created(&change.name) == change.exists && change.deleted.iter().all(is_noted)
+    }
+
+    /// Applies a change. Does nothing if there is no room for it.
+    pub(super) fn apply(&mut self, change: TopicChange) {
+        let mut notes = self.0.get(&change.name).cloned().unwrap_or_default();
+        notes.is_created = change.exists;
+        for new in change.deleted {
+            match notes.deleted.iter_mut().find(|old| old.partition == new.partition) {
+                Some(old) if old.end < new.end => *old = new,
+                Some(_) => {}
+                None => notes.deleted.push(new),
+            }
+        }
+        if !self.has_room(&change.name, &notes) {
+            // This is put off until it is needed, because another broker may keep its records for longer.
+            self.forget_before(&change.starts);
+        }
+        if notes.count() == 0 {
+            self.0.remove(&change.name);
+        } else if self.has_room(&change.name, &notes) {
+            self.0.insert(change.name, notes);
+        }
+    }
+
+    fn has_room(&self, topic: &str, notes: &Notes) -> bool {
+        let others = self.0.iter().filter(|(name, _)| *name != topic);
+        others.map(|(_, notes)| notes.count()).sum::<usize>() + notes.count() <= NOTES_MAX
+    }
+
+    fn forget_before(&mut self, starts: &[u64]) {
+        let is_needed = |deleted: &Deleted| {
+            starts.get(deleted.partition as usize).is_none_or(|start| *start < deleted.end)
+        };
+        self.0.retain(|_, notes| {
+            notes.deleted.retain(is_needed);
+            notes.count() > 0
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(name: &str, end: Option<u64>, start: u64) -> TopicChange {
+        let deleted =
+            end.map(|end| Deleted { partition: 0, end, records: 1 }).into_iter().collect();
+        TopicChange { name: name.to_owned(), exists: end.is_none(), deleted, starts: vec![start] }
+    }
+
+    #[test]
+    fn deleted_records_never_come_back() {
+        let mut registry = TopicRegistry::default();
+        for end in [Some(9), Some(5), None] {
+            registry.apply(change("a", end, 0));
+        }
+        assert!(registry.is_created("a"));
+        assert_eq!(registry.deleted_before("a", PartitionId(0)), Offset(9));
+    }
+
+    #[test]
+    fn a_full_registry_forgets_only_what_retention_has_removed() {
+        let created = |n: usize| (n.to_string(), Notes { is_created: true, deleted: Vec::new() });
+        let mut registry = TopicRegistry((1..NOTES_MAX).map(created).collect());
+        registry.apply(change("gone", Some(9), 0));
+        for (start, has_room) in [(8, false), (9, true)] {
+            registry.apply(change("new", None, start));
+            assert_eq!(registry.has_applied(&change("new", None, start)), has_room);
+        }
+        assert_eq!(registry.0.len(), NOTES_MAX);
+    }
+}
