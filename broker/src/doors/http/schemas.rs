@@ -99,7 +99,7 @@ pub(super) enum Kind {
 
 /// Roles (`admin`, `viewer`, `producer`, `consumer`) and rights, such as `write metrics/shop/#` or `producer web-*`.
 #[derive(ToSchema)]
-#[schema(examples(json!(["viewer", "write metrics/shop/#"])))]
+#[schema(examples("viewer"))]
 pub(super) struct Rights(Vec<String>);
 
 /// The limits of an account at each broker.

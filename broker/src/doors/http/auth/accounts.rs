@@ -23,6 +23,7 @@ const FIRST_ROLE: &str = "viewer";
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewUser {
+    #[schema(example = "ada")]
     username: String,
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
@@ -35,6 +36,7 @@ struct NewUser {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewKey {
+    #[schema(example = "shop")]
     id: String,
     #[schema(value_type = Rights)]
     rights: Vec<Grant>,
@@ -148,7 +150,7 @@ async fn list(store: &Access, kind: AccountKind) -> Result<Json<Vec<Shown>>, Pro
 }
 
 /// Shows a key with its secret. The audit log records this.
-#[utoipa::path(get, path = "/auth/keys/{id}", params(("id" = String, Path)),
+#[utoipa::path(get, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     responses((status = 200, description = "The key, with its secret", body = Shown),
         (status = 409, description = "The secret cannot be shown")))]
 pub(crate) async fn reveal_key(
@@ -160,7 +162,8 @@ pub(crate) async fn reveal_key(
 }
 
 /// Changes a user.
-#[utoipa::path(patch, path = "/auth/users/{name}", params(("name" = String, Path)), request_body = Edit,
+#[utoipa::path(patch, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
+    request_body = Edit,
     responses((status = 200, description = "The user", body = Shown),
         (status = 409, description = "The account cannot be changed in this way, or not now")))]
 pub(crate) async fn edit_user(
@@ -173,7 +176,8 @@ pub(crate) async fn edit_user(
 }
 
 /// Changes a key.
-#[utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path)), request_body = Edit,
+#[utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+    request_body = Edit,
     responses((status = 200, description = "The key, with its secret if it was renewed", body = Shown),
         (status = 409, description = "The account cannot be changed in this way, or not now")))]
 pub(crate) async fn edit_key(
@@ -204,7 +208,7 @@ async fn edit(
 }
 
 /// Deletes a user.
-#[utoipa::path(delete, path = "/auth/users/{name}", params(("name" = String, Path)),
+#[utoipa::path(delete, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
     responses((status = 200, description = "Done", body = Done),
         (status = 409, description = "The account cannot be deleted")))]
 pub(crate) async fn delete_user(
@@ -216,7 +220,7 @@ pub(crate) async fn delete_user(
 }
 
 /// Deletes a key.
-#[utoipa::path(delete, path = "/auth/keys/{id}", params(("id" = String, Path)),
+#[utoipa::path(delete, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     responses((status = 200, description = "Done", body = Done),
         (status = 409, description = "The account cannot be deleted")))]
 pub(crate) async fn delete_key(

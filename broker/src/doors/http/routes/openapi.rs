@@ -28,6 +28,16 @@ the page are available under every name.
 
 Errors have the form of RFC 9457, unless a route implements a protocol that has its own form.";
 
+/// The headings of `/docs`, in their order. Each has the first levels of the paths that are listed under it.
+const SECTIONS: [(&str, &[&str]); 5] = [
+    ("Topics and queues", &["messages"]),
+    ("Monitoring", &["api", "metrics"]),
+    ("Accounts", &["auth", "oauth", ".well-known"]),
+    ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),
+    (OTHER_SECTION, &[]),
+];
+const OTHER_SECTION: &str = "SQS and pages";
+
 /// Returns this description.
 #[utoipa::path(get, path = "/openapi.json",
     responses((status = 200, description = "An OpenAPI document", body = Object)))]
@@ -62,6 +72,7 @@ fn document() -> Value {
             "license": { "name": env!("CARGO_PKG_LICENSE") },
         },
         "security": names.map(|name| json!({ name: [] })).collect::<Value>(),
+        "tags": SECTIONS.map(|(heading, _)| json!({ "name": heading })),
         "paths": paths,
         "components": { "schemas": schemas, "securitySchemes": schemes },
     })
@@ -72,7 +83,11 @@ fn complete(operation: &mut Value, route: &Route) {
     let words = route.path.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     let id = words.fold(route.method.to_lowercase(), |id, word| id + "_" + word);
     operation["operationId"] = id.into();
-    operation["tags"] = json!([section(route)]);
+    let level = route.path.split('/').nth(1).unwrap_or_default();
+    let section = SECTIONS.iter().find(|(_, levels)| levels.contains(&level));
+    operation["tags"] = json!([section.map_or(OTHER_SECTION, |(heading, _)| heading)]);
+    // A summary is plain text, but a doc comment is Markdown.
+    operation["summary"] = operation["summary"].as_str().map(|text| text.replace('`', "")).into();
     if matches!(route.needs, Needs::Nothing | Needs::Login) {
         operation["security"] = json!([]);
     }
@@ -88,18 +103,6 @@ fn complete(operation: &mut Value, route: &Route) {
         if status.starts_with(['4', '5']) && reply["content"].is_null() {
             reply["content"][problem::KIND] = problem.clone();
         }
-    }
-}
-
-/// Returns the heading under which `/docs` lists a route.
-fn section(route: &Route) -> &'static str {
-    match (route.method, route.path.split('/').nth(1).unwrap_or_default()) {
-        (_, "messages") => "Topics and queues",
-        ("POST", "") => "SQS",
-        (_, "api" | "metrics") => "Monitoring",
-        (_, "auth" | "oauth" | ".well-known") => "Accounts",
-        (_, "cluster" | "fault" | "debug" | "livez" | "readyz") => "Cluster",
-        _ => "Pages",
     }
 }
 
