@@ -1,5 +1,5 @@
-//! Starts this same program as a child process that does not outlive its parent. The commands `up` and
-//! `chaos` use this module.
+//! Starts this same program as a child process that does not outlive its parent. The commands `up`,
+//! `chaos` and `work` use this module.
 //!
 //! The child is in a process group of its own, so that Ctrl-C in the terminal reaches only the parent. The kernel sends
 //! the child a signal if the parent dies unexpectedly. For the kernel, the parent is the *thread* that started the
@@ -16,7 +16,6 @@ use nix::unistd::{getpid, getppid};
 /// Returns a command that starts this program. The kernel sends the child the signal `on_our_death` when the parent
 /// dies.
 pub fn command(args: &[String], on_our_death: Signal) -> Command {
-    let parent = getpid();
     // Starts the program that is running now, even if its file has since been replaced by a newer build.
     let mut command = Command::new("/proc/self/exe");
     command
@@ -30,6 +29,13 @@ pub fn command(args: &[String], on_our_death: Signal) -> Command {
         .env_remove("AKLIGHT_CA")
         .stdin(Stdio::null())
         .process_group(0);
+    tie(&mut command, on_our_death);
+    command
+}
+
+/// Makes the kernel send the signal `on_our_death` to the process of any command when the parent dies.
+pub fn tie(command: &mut Command, on_our_death: Signal) {
+    let parent = getpid();
     let before_exec = move || {
         set_pdeathsig(on_our_death)?;
         // If the parent died before the call of `set_pdeathsig`, the kernel will never send the signal.
@@ -47,5 +53,4 @@ pub fn command(args: &[String], on_our_death: Signal) -> Command {
     unsafe {
         command.pre_exec(before_exec);
     }
-    command
 }

@@ -35,6 +35,7 @@ mod topics;
 mod up;
 mod verify;
 mod watchers;
+mod work;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -73,6 +74,8 @@ enum Command {
     Producer(ProducerArgs),
     /// Read metrics, check them against rules, and send alerts
     Consumer(Box<ConsumerArgs>),
+    /// Run a command for each message of a queue, with retries
+    Work(work::WorkArgs),
     /// Load this machine, to see alerts fire
     Stress(StressArgs),
     /// Watch hosts and containers, live, in a terminal
@@ -130,7 +133,12 @@ impl Command {
     fn serves(&self) -> bool {
         matches!(
             self,
-            Self::Serve(_) | Self::Up(_) | Self::Broker(_) | Self::Producer(_) | Self::Consumer(_)
+            Self::Serve(_)
+                | Self::Up(_)
+                | Self::Broker(_)
+                | Self::Producer(_)
+                | Self::Consumer(_)
+                | Self::Work(_)
         )
     }
 
@@ -170,6 +178,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Broker(args) => aklight_broker::run(*args),
         Command::Producer(args) => aklight_producer::run(args),
         Command::Consumer(args) => aklight_consumer::run(*args),
+        Command::Work(args) => work::run(&args),
         Command::Stress(args) => aklight_stress::run(args),
         Command::Top(args) => top::run(&args),
         Command::Tail(args) => tail::run(&args),

@@ -200,6 +200,7 @@ fn the_environment_is_read_in_mains_and_settings() {
         true,
         &[
             door("common/src/settings.rs", "reads arguments and variables for every main"),
+            door("cli/src/work/environment.rs", "finds a command in PATH, and hides keys from it"),
             door("bench/src/programs.rs", "finds the servers of other products in PATH"),
             door("bench/src/peers/aklight.rs", "hides the users' variables from our broker"),
         ],

@@ -1,0 +1,136 @@
+//! The environment of a command: what it inherits from the worker, and what it is told about its message.
+//!
+//! A sender chooses the attributes, so their names get a prefix and cannot replace a variable such as `PATH`. The
+//! command inherits none of the worker's `AKLIGHT_…` variables except those in [`INHERITED`], because many of them hold
+//! a secret or lead to one.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use aklight_common::queue::{QueueName, Receipt, header};
+use aklight_common::record::Extras;
+use anyhow::ensure;
+use nix::unistd::{AccessFlags, access};
+
+/// The variables that say where the brokers are. They let a command send messages itself.
+const INHERITED: [&str; 3] = ["AKLIGHT_BROKERS", "AKLIGHT_HTTP", "AKLIGHT_CA"];
+
+/// The maximum size of the group and the attributes, with their names. It is half of what Linux always allows for the
+/// arguments and the environment together, so a message cannot keep the command from starting.
+const BYTES_MAX: usize = 64 << 10;
+
+/// The headers of a dead letter, which the broker sets.
+const OF_DEAD_LETTERS: [&str; 4] =
+    [header::FROM, header::REASON, header::ATTEMPTS, header::HISTORY];
+
+/// The folders that the C library searches if `PATH` is not set.
+const PATH_DEFAULT: &str = "/bin:/usr/bin";
+
+/// The variables that describe a message.
+#[derive(Debug, Default)]
+pub struct Variables {
+    /// The values by name.
+    pub values: BTreeMap<String, OsString>,
+    /// The names of the variables that are not set, because they have a NUL byte, do not fit, or are set already.
+    pub left_out: Vec<String>,
+    bytes: usize,
+}
+
+impl Variables {
+    /// Returns the variables for a message.
+    pub fn of(queue: &QueueName, receipt: Receipt, group: &[u8], extras: Extras<'_>) -> Self {
+        let mut all = Self::default();
+        all.set("AKLIGHT_QUEUE".to_owned(), queue.as_str().as_bytes());
+        all.set("AKLIGHT_MESSAGE_ID".to_owned(), receipt.id.to_string().as_bytes());
+        all.set("AKLIGHT_ATTEMPT".to_owned(), receipt.attempt.to_string().as_bytes());
+        all.set("AKLIGHT_GROUP".to_owned(), group);
+        for (name, value) in extras.headers() {
+            match name.strip_prefix('$') {
+                None => all.set(format!("AKLIGHT_ATTR_{}", plain(name)), value),
+                Some(rest) if OF_DEAD_LETTERS.contains(&name) => {
+                    all.set(format!("AKLIGHT_DEAD_{}", plain(rest)), value);
+                }
+                Some(_) => {}
+            }
+        }
+        all
+    }
+
+    fn set(&mut self, name: String, value: &[u8]) {
+        let bytes = self.bytes + name.len() + value.len();
+        if value.contains(&0) || bytes > BYTES_MAX || self.values.contains_key(&name) {
+            self.left_out.push(name);
+        } else {
+            self.values.insert(name, OsStr::from_bytes(value).to_owned());
+            self.bytes = bytes;
+        }
+    }
+}
+
+/// Returns a name in the form that every shell can read: capital letters, digits and `_`.
+fn plain(name: &str) -> String {
+    let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+    name.chars().map(letter).collect()
+}
+
+/// Returns the names of the worker's variables that a command must not inherit.
+pub fn withheld() -> Vec<OsString> {
+    let is_withheld = |name: &OsString| {
+        name.as_bytes().starts_with(b"AKLIGHT_") && !INHERITED.iter().any(|kept| name == kept)
+    };
+    env::vars_os().map(|(name, _)| name).filter(is_withheld).collect()
+}
+
+/// Checks that a program exists and may be run. A name without `/` is searched in `PATH`.
+pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
+    let may_run = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+    let (path, name) = (PathBuf::from(program), program.display());
+    if program.as_bytes().contains(&b'/') {
+        ensure!(path.is_file(), "the command {name} is not a file: check its path");
+        ensure!(may_run(&path), "the command {name} may not be run: try `chmod +x {name}`");
+        return Ok(());
+    }
+    let folders = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
+    ensure!(
+        env::split_paths(&folders).any(|folder| may_run(&folder.join(program))),
+        "the command '{name}' is not in PATH: write ./NAME for a file in this folder, and sh -c '…' for a line of shell"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::record::ExtrasBuf;
+
+    use super::*;
+
+    #[test]
+    fn an_attribute_is_set_under_a_valid_name_or_is_left_out() {
+        let mut extras = ExtrasBuf::default();
+        extras.push("trace-id", b"4bf9");
+        extras.push("trace.id", b"second");
+        extras.push("a=ä", b"\xff\n");
+        extras.push("binary", b"a\0b");
+        extras.push("large", &[b'x'; BYTES_MAX]);
+        extras.push("$delay", b"5");
+        extras.push("$reason", b"no disk");
+        let queue = "jobs".parse().expect("a name");
+        let all = Variables::of(&queue, Receipt::new(17, 2), b"ada", extras.get());
+        let set = all.values.iter().map(|(name, value)| format!("{name}={}", value.display()));
+        let expected = [
+            "AKLIGHT_ATTEMPT=2",
+            "AKLIGHT_ATTR_A__=\u{fffd}\n",
+            "AKLIGHT_ATTR_TRACE_ID=4bf9",
+            "AKLIGHT_DEAD_REASON=no disk",
+            "AKLIGHT_GROUP=ada",
+            "AKLIGHT_MESSAGE_ID=17",
+            "AKLIGHT_QUEUE=jobs",
+        ];
+        assert_eq!(set.collect::<Vec<_>>(), expected);
+        let left_out = ["AKLIGHT_ATTR_TRACE_ID", "AKLIGHT_ATTR_BINARY", "AKLIGHT_ATTR_LARGE"];
+        assert_eq!(all.left_out, left_out);
+    }
+}

@@ -1,0 +1,75 @@
+//! The guard: a second process that kills the commands of a worker if the worker dies, for example by `kill -9`.
+//!
+//! The broker hands the messages of a dead worker to other workers, so its commands must not continue. The kernel can
+//! kill the child of a dead process, but not the child's children, such as the programs that a shell script starts.
+//!
+//! The worker writes a line to the guard's standard input for each process group: `+ID` when it starts, and `-ID`
+//! before its id can be used again. When the input ends, the guard kills the groups that are left.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, Write};
+use std::process::{Child, Stdio};
+
+use aklight_common::queue::QueueName;
+use nix::sys::signal::{SigSet, Signal, killpg};
+use nix::unistd::Pid;
+
+use crate::child;
+
+/// The worker's end of the guard.
+pub struct Guard(Child);
+
+impl Guard {
+    /// Starts the guard. The queue only appears in the list of processes.
+    pub fn start(queue: &QueueName) -> io::Result<Self> {
+        let args = ["work", "--guard", &format!("guard-of-{queue}"), "--", "-"].map(str::to_owned);
+        // The guard must outlive the worker, so it gets a signal that does not end it.
+        let mut command = child::command(&args, Signal::SIGCONT);
+        command.env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
+    }
+
+    /// Tells the guard that a process group has started.
+    pub fn watch(&self, group: Pid) {
+        self.tell(&format!("+{group}\n"));
+    }
+
+    /// Tells the guard that a process group has ended.
+    pub fn forget(&self, group: Pid) {
+        self.tell(&format!("-{group}\n"));
+    }
+
+    fn tell(&self, line: &str) {
+        if let Some(mut input) = self.0.stdin.as_ref()
+            && let Err(error) = input.write_all(line.as_bytes())
+            && line.starts_with('+')
+        {
+            tracing::warn!(%error, "the guard has ended, so processes may outlive this worker: restart the worker");
+        }
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        // `wait` closes the guard's input, which ends it. An error means that it has ended already.
+        let _ = self.0.wait();
+    }
+}
+
+/// Does the work of the guard, until the worker has ended.
+pub fn run() -> nix::Result<()> {
+    // A service manager may send these signals to all processes of the service, and the worker continues after them.
+    SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]).thread_block()?;
+    let mut groups = BTreeSet::new();
+    for line in io::stdin().lock().lines().map_while(Result::ok) {
+        match line.parse::<i32>() {
+            Ok(id @ 2..) => groups.insert(id),
+            Ok(id) => groups.remove(&id.saturating_neg()),
+            Err(_) => false,
+        };
+    }
+    for group in groups {
+        // An error means that the group has ended by itself.
+        let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
+    }
+    Ok(())
+}

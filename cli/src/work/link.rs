@@ -1,0 +1,80 @@
+//! A connection that moves on to the next broker when a request fails.
+//!
+//! A broker returns a message to its queue when the connection that received it is closed. So after a failure that
+//! connection stays open, unused, until the message is finished. A receipt is valid at every broker.
+
+use std::time::Duration;
+
+use aklight_common::client::{Client, ClientConfig, ClientError};
+
+/// A connection to one of the brokers.
+pub struct Link {
+    /// The broker in use, or the one to try next, is the first of the list.
+    config: ClientConfig,
+    client: Option<Client>,
+    /// The connection that received the present message, if it has failed since.
+    failed: Option<Client>,
+    has_message: bool,
+    failures: u32,
+}
+
+impl Link {
+    /// Returns a link that connects with its first request.
+    pub fn new(config: ClientConfig) -> Self {
+        Self { config, client: None, failed: None, has_message: false, failures: 0 }
+    }
+
+    /// Says whether this link has received a message that is not finished.
+    pub fn set_has_message(&mut self, has_message: bool) {
+        self.has_message = has_message;
+        self.failed = None;
+    }
+
+    /// Makes one attempt at a request. If [`is_passing`] holds for the error, the next attempt goes to another broker.
+    pub async fn ask<T>(
+        &mut self,
+        request: impl AsyncFnOnce(&mut Client) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let answer = match self.connected().await {
+            Ok(client) => request(client).await,
+            Err(error) => Err(error),
+        };
+        match &answer {
+            Err(ClientError::Refused(error)) if !error.code.is_passing() => self.failures = 0,
+            Ok(_) => self.failures = 0,
+            Err(_) => {
+                let client = self.client.take();
+                if self.has_message && self.failed.is_none() {
+                    self.failed = client;
+                }
+                self.failures = self.failures.saturating_add(1);
+                self.config.brokers.rotate_left(1);
+            }
+        }
+        answer
+    }
+
+    /// Returns how long to wait before the next attempt. It is zero unless the last attempt has failed.
+    pub fn pause(&self) -> Duration {
+        let Some(earlier) = self.failures.checked_sub(1) else { return Duration::ZERO };
+        Duration::from_millis(self.config.backoff.wait_ms(earlier, rand::random()))
+    }
+
+    async fn connected(&mut self) -> Result<&mut Client, ClientError> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => {
+                let client = Client::connect(self.config.clone()).await?;
+                let place = self.config.brokers.iter().position(|it| it == client.broker());
+                self.config.brokers.rotate_left(place.unwrap_or(0));
+                client
+            }
+        };
+        Ok(self.client.insert(client))
+    }
+}
+
+/// Whether a request may succeed when it is repeated. A refused login counts, because a key file may be replaced.
+pub fn is_passing(error: &ClientError) -> bool {
+    !matches!(error, ClientError::Refused(error) if !error.code.is_passing())
+}

@@ -1,0 +1,121 @@
+//! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
+//!
+//! A worker has `--jobs` jobs (`job`), each with its own connection (`link`) and at most one running command
+//! (`process`, `environment`). They share a `state`, which holds the circuit breaker and is sent to the brokers as
+//! `reports`. `breaker` and `backoff` do no I/O. A second process (`guard`) kills the commands if the worker dies.
+//!
+//! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
+//! messages are returned. A message is never lost, but a command may run more than once for it.
+
+mod args;
+mod backoff;
+mod breaker;
+mod environment;
+mod guard;
+mod job;
+mod link;
+mod process;
+mod reports;
+mod state;
+
+use std::cell::{Cell, RefCell};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_common::client::{Client, ClientConfig};
+use aklight_common::clock::SystemClock;
+use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
+use anyhow::Context;
+use futures_util::future::join_all;
+use nix::unistd::gethostname;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use crate::connect::block_on;
+pub use args::WorkArgs;
+use breaker::Breaker;
+use guard::Guard;
+use job::Job;
+use link::Link;
+use reports::Reports;
+use state::{Phase, State};
+
+/// How long the worker tries to return the messages of killed commands. The brokers return the rest by themselves.
+const RETURN_WAIT: Duration = Duration::from_secs(3);
+
+/// Works until a signal arrives.
+pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
+    if args.guard {
+        guard::run()?;
+        return Ok(ExitCode::from(EXIT_DONE));
+    }
+    environment::check_program(args.command.first().context("name a command after --")?)?;
+    let name = match &args.name {
+        Some(name) => name.clone(),
+        None => gethostname()?.to_string_lossy().into_owned(),
+    };
+    let reports = Reports::claim(&args.queue, &name)?;
+    let guard = Guard::start(&args.queue).context("the guard of the commands cannot be started")?;
+    block_on(async {
+        let config = args.brokers.config().await?;
+        // A wrong address or key is reported at once. Later the worker waits for its brokers.
+        Client::connect(config.clone()).await?.quit().await?;
+        work(args, &config, &guard, &reports).await.map(ExitCode::from)
+    })
+}
+
+/// Runs the jobs and sends the reports. Returns the exit code.
+async fn work(
+    args: &WorkArgs,
+    config: &ClientConfig,
+    guard: &Guard,
+    reports: &Reports,
+) -> anyhow::Result<u8> {
+    let breaker = Breaker::new(args.breaker_failures, args.breaker_pause_ms.into());
+    let state = State::new(SystemClock::shared(), breaker, args.jobs);
+    let job = Job { args, state: &state, guard };
+    let (code, failure) = (Cell::new(EXIT_DONE), RefCell::new(None));
+    let signals = obey_signals(&state, &code)?;
+    tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
+    let jobs = (0..args.jobs).map(|_| async {
+        if let Err(error) = job.work(Link::new(config.clone())).await {
+            state.enter(Phase::Finishing);
+            failure.borrow_mut().get_or_insert(error);
+        }
+    });
+    let working = async {
+        tokio::select! {
+            _ = join_all(jobs) => {}
+            () = signals => {}
+        }
+        state.enter(Phase::Ended);
+    };
+    tokio::join!(working, reports.send(Link::new(config.clone()), &state));
+    let report = state.report();
+    tracing::info!(done = report.done, failed = report.failed, "the worker has stopped");
+    failure.take().map_or(Ok(code.get()), Err)
+}
+
+/// Returns a future that changes the phase for each signal, and sets the exit code. It ends when the jobs must end.
+fn obey_signals(state: &State, code: &Cell<u8>) -> std::io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        let mut next = async || {
+            tokio::select! {
+                _ = interrupt.recv() => EXIT_INTERRUPTED,
+                _ = terminate.recv() => EXIT_DONE,
+            }
+        };
+        code.set(next().await);
+        state.enter(Phase::Finishing);
+        let running = state.report().running;
+        tracing::info!(
+            running,
+            "stopping when the running commands have ended; a second signal kills them"
+        );
+        next().await;
+        state.enter(Phase::Killing);
+        sleep(RETURN_WAIT).await;
+    })
+}

@@ -1,0 +1,188 @@
+//! Runs the command for one message: feeds its standard input, copies its standard error, and waits for its end.
+//!
+//! The command has a process group of its own, so Ctrl-C in the terminal reaches only the worker. When the command
+//! ends, or a [`Process`] is dropped, the whole group is killed. So nothing works on a message after its result is known.
+//!
+//! Invariant: the command is reaped only after its group was killed. Until then no other process can get its id.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+use aklight_common::queue::REASON_BYTES_MAX;
+use aklight_common::text::one_line;
+use nix::sys::signal::{Signal, killpg};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd::{Pid, read};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::pipe;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::task::spawn_blocking;
+
+use super::environment::{Variables, withheld};
+use super::guard::Guard;
+use crate::child;
+
+/// The size of one read from standard error. It is all that a pipe holds by default.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The maximum number of reads after the command has ended. A program may enlarge its pipe to 1 MiB.
+const LAST_READS_MAX: usize = 16;
+
+/// A running command.
+pub struct Process<'a> {
+    child: Child,
+    guard: &'a Guard,
+    /// Wakes the caller when any child of the worker has ended.
+    ends: unix::Signal,
+}
+
+impl<'a> Process<'a> {
+    /// Starts a program with its arguments. This must be called on the main thread, whose end kills the program.
+    pub fn start(words: &[OsString], variables: &Variables, guard: &'a Guard) -> io::Result<Self> {
+        let (program, args) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let ends = unix::signal(SignalKind::child())?;
+        let mut command = Command::new(program);
+        for name in withheld() {
+            command.env_remove(name);
+        }
+        command.args(args).envs(&variables.values).process_group(0);
+        child::tie(command.stdin(Stdio::piped()).stderr(Stdio::piped()), Signal::SIGKILL);
+        let process = Self { child: command.spawn()?, guard, ends };
+        guard.watch(process.id());
+        Ok(process)
+    }
+
+    /// Returns the id of the process, which is also that of its group.
+    pub fn id(&self) -> Pid {
+        Pid::from_raw(self.child.id().cast_signed())
+    }
+
+    /// Gives the command its input, and waits until it ends. Returns the reason if it has failed.
+    pub async fn finish(mut self, payload: &[u8]) -> io::Result<Option<String>> {
+        let (Some(input), Some(errors)) = (self.child.stdin.take(), self.child.stderr.take())
+        else {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        };
+        let mut input = pipe::Sender::from_owned_fd(input.into())?;
+        let mut errors = pipe::Receiver::from_owned_fd(errors.into())?;
+        // An error means that the command does not read all its input, which is allowed.
+        let feeding = async move { input.write_all(payload).await.is_ok() };
+        tokio::pin!(feeding);
+        let (mut is_fed, mut is_read) = (false, false);
+        let (mut chunk, mut last) = (vec![0; CHUNK_BYTES], LastLine::default());
+        let end = loop {
+            tokio::select! {
+                end = self.end() => break end?,
+                _ = &mut feeding, if !is_fed => is_fed = true,
+                count = errors.read(&mut chunk), if !is_read => match count? {
+                    0 => is_read = true,
+                    count => copy(&chunk[..count], &mut last).await,
+                },
+            }
+        };
+        drop(self);
+        // The end of the pipe is not waited for, because a process that has left the group may keep it open.
+        for _ in 0..LAST_READS_MAX {
+            let Ok(count @ 1..) = read(&errors, &mut chunk) else { break };
+            copy(&chunk[..count], &mut last).await;
+        }
+        Ok(match (end, last.text()) {
+            (End::Code(0), _) => None,
+            (End::Code(_), Some(line)) => Some(line),
+            (End::Code(code), None) => Some(format!("exit code {code}")),
+            (End::Killed(signal), Some(line)) => Some(format!("killed by {signal}: {line}")),
+            (End::Killed(signal), None) => Some(format!("killed by {signal}")),
+        })
+    }
+
+    /// Waits until the command has ended, without reaping it.
+    async fn end(&mut self) -> io::Result<End> {
+        let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        loop {
+            match waitid(Id::Pid(self.id()), flags)? {
+                WaitStatus::Exited(_, code) => return Ok(End::Code(code)),
+                WaitStatus::Signaled(_, signal, _) => return Ok(End::Killed(signal)),
+                _ => self.ends.recv().await,
+            };
+        }
+    }
+}
+
+impl Drop for Process<'_> {
+    fn drop(&mut self) {
+        // Errors mean that the processes have ended already. The command itself may have left its group.
+        let _ = killpg(self.id(), Signal::SIGKILL);
+        let _ = self.child.kill();
+        self.guard.forget(self.id());
+        // A process that waits for a disk ends late even after SIGKILL, and the other jobs must not wait for it.
+        if let Ok(None) = self.child.try_wait() {
+            let id = self.id();
+            std::thread::spawn(move || nix::sys::wait::waitpid(id, None));
+        }
+    }
+}
+
+/// How a command has ended.
+enum End {
+    Code(i32),
+    Killed(Signal),
+}
+
+/// Copies a part of the command's standard error to the worker's.
+async fn copy(part: &[u8], last: &mut LastLine) {
+    last.push(part);
+    let part = part.to_vec();
+    // Another thread writes, so that a slow reader does not delay the extension of timeouts. If the worker's standard
+    // error is closed, the work continues without it.
+    let _ = spawn_blocking(move || io::stderr().write_all(&part)).await;
+}
+
+/// The beginning of the last line of a stream that is not blank.
+#[derive(Default)]
+struct LastLine {
+    bytes: Vec<u8>,
+    is_whole: bool,
+}
+
+impl LastLine {
+    fn push(&mut self, part: &[u8]) {
+        for &byte in part {
+            if matches!(byte, b'\n' | b'\r') {
+                self.is_whole = true;
+            } else if (self.is_whole || self.bytes.is_empty()) && byte.is_ascii_whitespace() {
+                // Blanks at the beginning of a line do not replace the line before it.
+            } else if std::mem::take(&mut self.is_whole) {
+                self.bytes.clear();
+                self.bytes.push(byte);
+            } else if self.bytes.len() < REASON_BYTES_MAX {
+                self.bytes.push(byte);
+            }
+        }
+    }
+
+    fn text(&self) -> Option<String> {
+        let text = String::from_utf8_lossy(self.bytes.trim_ascii_end()).replace('\t', " ");
+        (!text.is_empty()).then(|| one_line(&text).into_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn last_of(parts: &[&str]) -> Option<String> {
+        let mut last = LastLine::default();
+        parts.iter().for_each(|part| last.push(part.as_bytes()));
+        last.text()
+    }
+
+    #[test]
+    fn the_reason_is_the_last_line_that_is_not_blank() {
+        assert_eq!(last_of(&["first\n  no ", "disk \r\n", " \n\n"]).as_deref(), Some("no disk"));
+        assert_eq!(last_of(&["10 %\r20 %\u{1b}"]).as_deref(), Some("20 %\u{fffd}"));
+        assert_eq!(last_of(&[" \n"]), None);
+        assert_eq!(last_of(&[&"x".repeat(9000)]), Some("x".repeat(REASON_BYTES_MAX)));
+    }
+}

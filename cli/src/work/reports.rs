@@ -1,0 +1,86 @@
+//! Sends the worker's reports to `workers/QUEUE/WORKER`, over a connection of their own.
+//!
+//! A restarted worker uses the same topic again, so that restarts do not add topics. Its name is that of the machine.
+//! Further workers of the queue on that machine add the lowest free number: `web`, `web-2`, `web-3`. A worker holds its
+//! number by binding an abstract Unix socket, which the kernel frees however the process ends.
+
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+use aklight_common::Topic;
+use aklight_common::queue::{QueueName, WORKERS_PREFIX};
+use aklight_common::worker::EVERY_MS;
+use anyhow::{Context, bail};
+use tokio::time::{sleep, timeout};
+
+use super::link::{Link, is_passing};
+use super::state::{Phase, State};
+
+/// The shortest time between two reports. It keeps a fast worker from writing a report for each message.
+const GAP: Duration = Duration::from_secs(1);
+
+/// How long an ending worker tries to say so. Without this report it is shown for some more seconds.
+const LAST_WAIT: Duration = Duration::from_secs(2);
+
+/// The maximum number of workers of one queue and name on a machine. `--jobs` is the way to run more commands.
+const NAMESAKES_MAX: u32 = 1000;
+
+/// The topic of a worker's reports. No other worker on this machine uses it while this value exists.
+pub struct Reports {
+    /// The topic.
+    pub topic: Topic,
+    _claim: Option<UnixDatagram>,
+}
+
+impl Reports {
+    /// Finds the first free topic for a worker of this name.
+    pub fn claim(queue: &QueueName, name: &str) -> anyhow::Result<Self> {
+        for number in 1..=NAMESAKES_MAX {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let topic = Topic::new(&format!("{WORKERS_PREFIX}{queue}/{name}{suffix}"))
+                .context("the worker's name does not fit into a topic: give another --name")?;
+            // The address of a socket is too short for a topic.
+            let address = format!("aklight-work-{:08x}", crc32c::crc32c(topic.as_str().as_bytes()));
+            let address = SocketAddr::from_abstract_name(address)?;
+            match UnixDatagram::bind_addr(&address) {
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+                // Where such sockets are not allowed, the name is used without a claim.
+                bound => return Ok(Self { topic, _claim: bound.ok() }),
+            }
+        }
+        bail!("{NAMESAKES_MAX} workers of this queue are called {name}: give another --name")
+    }
+
+    /// Sends a report after each change and at regular intervals, until the worker has ended.
+    pub async fn send(&self, mut link: Link, state: &State) {
+        let regular = async {
+            while self.send_one(&mut link, state).await {
+                sleep(GAP).await;
+                let _ =
+                    timeout(Duration::from_millis(EVERY_MS) - GAP, state.changed.notified()).await;
+            }
+        };
+        tokio::select! {
+            () = regular => return,
+            () = state.reached(Phase::Ended) => {}
+        }
+        // If a report was interrupted above, its answer is taken for that of this one. Both are stored, in order.
+        let _ = timeout(LAST_WAIT, self.send_one(&mut link, state)).await;
+    }
+
+    /// Sends one report. Returns false if the broker will refuse all reports.
+    async fn send_one(&self, link: &mut Link, state: &State) -> bool {
+        let topic = self.topic.as_str();
+        let payload = serde_json::to_vec(&state.report()).unwrap_or_default();
+        match link.ask(async |client| client.produce(topic, topic.as_bytes(), &payload).await).await
+        {
+            Err(error) if !is_passing(&error) => {
+                tracing::warn!(%error, "this worker is not shown on the page, because its reports are refused");
+                false
+            }
+            _ => true,
+        }
+    }
+}

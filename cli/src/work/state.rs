@@ -1,0 +1,129 @@
+//! What the jobs of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
+//!
+//! All jobs run on one thread. Changes that an operator should know of are logged here, once for all jobs.
+
+use std::cell::{Cell, RefCell};
+
+use aklight_common::client::ClientError;
+use aklight_common::clock::SharedClock;
+use aklight_common::worker::{BreakerState, Report};
+use tokio::sync::{Notify, watch};
+
+use super::breaker::{Breaker, Outcome, Pass, SUCCESSES};
+
+/// The stages of a worker's life, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// The jobs take messages.
+    Working,
+    /// The running commands may finish.
+    Finishing,
+    /// The running commands are killed.
+    Killing,
+    /// All jobs have ended.
+    Ended,
+}
+
+/// The state of a worker.
+pub struct State {
+    clock: SharedClock,
+    breaker: RefCell<Breaker>,
+    report: RefCell<Report>,
+    phase: watch::Sender<Phase>,
+    is_cut_off: Cell<bool>,
+    /// Wakes the task that sends the reports.
+    pub changed: Notify,
+}
+
+impl State {
+    /// Returns the state of a worker that has done nothing yet.
+    pub fn new(clock: SharedClock, breaker: Breaker, jobs: u32) -> Self {
+        let report = Report {
+            ts: 0,
+            breaker: breaker.state(),
+            jobs,
+            running: 0,
+            done: 0,
+            failed: 0,
+            reason: None,
+            ended: false,
+        };
+        Self {
+            clock,
+            breaker: RefCell::new(breaker),
+            report: RefCell::new(report),
+            phase: watch::Sender::new(Phase::Working),
+            is_cut_off: Cell::new(false),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Returns the report of this moment.
+    pub fn report(&self) -> Report {
+        let ended = self.phase() == Phase::Ended;
+        Report { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
+    }
+
+    /// Returns the present phase.
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Goes on to a phase, unless a later one is reached.
+    pub fn enter(&self, phase: Phase) {
+        self.phase.send_modify(|now| *now = phase.max(*now));
+    }
+
+    /// Waits until this phase or a later one is reached.
+    pub async fn reached(&self, phase: Phase) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// Asks the breaker whether a message may be taken.
+    pub fn admit(&self) -> Option<Pass> {
+        let pass = self.breaker.borrow_mut().admit(self.clock.monotonic_ms());
+        self.note_breaker();
+        pass
+    }
+
+    /// Tells the breaker what became of a pass.
+    pub fn record(&self, pass: Pass, outcome: Outcome) {
+        self.breaker.borrow_mut().record(pass, outcome, self.clock.monotonic_ms());
+        self.note_breaker();
+    }
+
+    /// Changes the counts of the report.
+    pub fn count(&self, change: impl FnOnce(&mut Report)) {
+        change(&mut self.report.borrow_mut());
+        self.changed.notify_one();
+    }
+
+    /// Notes the result of a request. The beginning and the end of an outage are logged.
+    pub fn note_broker(&self, trouble: Option<&ClientError>) {
+        match (self.is_cut_off.replace(trouble.is_some()), trouble) {
+            (false, Some(error)) => {
+                tracing::warn!(%error, "a request failed, and is repeated until a broker answers");
+            }
+            (true, None) => tracing::info!("a broker answers again"),
+            _ => {}
+        }
+    }
+
+    fn note_breaker(&self) {
+        let state = self.breaker.borrow().state();
+        if state == self.report.borrow().breaker {
+            return;
+        }
+        self.count(|report| report.breaker = state);
+        match state {
+            BreakerState::Open => tracing::warn!(
+                "the breaker is open: the command keeps failing, so no message is taken during --breaker-pause"
+            ),
+            BreakerState::HalfOpen => tracing::info!(
+                "the breaker is half-open: one message is taken at a time, until {SUCCESSES} have succeeded"
+            ),
+            BreakerState::Closed => tracing::info!("the breaker is closed: all jobs take messages"),
+        }
+    }
+}
