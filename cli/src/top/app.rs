@@ -13,14 +13,15 @@ use super::alert::{Alert, Deed};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::detail::Detail;
 use super::model::{Model, Way};
+use super::queues::Queues;
 use super::record::{Key, ROLLUP};
 use super::rows::{Column, Filter, Row, Sort, rows};
 
 /// How long a notice is shown.
 const NOTICE_MS: u64 = 6_000;
 
-/// How often the state of the cluster is requested while it is shown.
-const CLUSTER_EVERY_MS: u64 = 2_000;
+/// How often the state of the cluster or of the queues is requested while it is shown.
+const PAGE_EVERY_MS: u64 = 2_000;
 
 /// The interval between requests for the broker's time. The requests are repeated because the difference between the
 /// broker's clock and the local clock can change: a clock may be set, or may stop while its machine sleeps.
@@ -41,10 +42,23 @@ pub enum Page {
     Alerts,
     /// The brokers of the cluster.
     Cluster,
+    /// Queues and their workers.
+    Queues,
 }
 
-/// The pages, in the order in which the screen numbers them, from 1 to 3.
-pub const PAGES: [Page; 3] = [Page::Containers, Page::Alerts, Page::Cluster];
+impl Page {
+    /// Returns the request that is repeated while the page is shown.
+    fn ask(self) -> Option<Ask> {
+        match self {
+            Self::Containers | Self::Alerts => None,
+            Self::Cluster => Some(Ask::Cluster),
+            Self::Queues => Some(Ask::Queues),
+        }
+    }
+}
+
+/// The pages, in the order in which the screen numbers them, from 1 to 4.
+pub const PAGES: [Page; 4] = [Page::Containers, Page::Alerts, Page::Cluster, Page::Queues];
 
 /// The state of the connection to a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,6 +121,8 @@ pub struct App {
     pub scroll: TableState,
     /// The newest state of the cluster, and the one before it.
     pub members: Option<(Box<Members>, Option<Box<Members>>)>,
+    /// The queues and their workers, or the reason why they are not known.
+    pub queues: Option<Result<Queues, String>>,
     /// The message that is shown to the user.
     pub notice: Option<Notice>,
     /// The user's name, which is stored with each action on an alert.
@@ -116,7 +132,7 @@ pub struct App {
     /// How far the broker's clock is ahead of this machine's.
     ahead_ms: i64,
     time_asked_ms: u64,
-    cluster_asked_ms: u64,
+    page_asked_ms: u64,
     /// The request to send at the next tick. At the start, this is the request for the newest records. Later it is a
     /// request that failed and must be repeated.
     due: Option<Ask>,
@@ -139,12 +155,13 @@ impl App {
             selected_alert: None,
             scroll: TableState::new(),
             members: None,
+            queues: None,
             notice: None,
             by,
             now_ms,
             ahead_ms: 0,
             time_asked_ms: now_ms,
-            cluster_asked_ms: 0,
+            page_asked_ms: 0,
             due: Some(Ask::Newest),
         }
     }
@@ -201,6 +218,8 @@ impl App {
                 let before = self.members.take().map(|(members, _)| members);
                 self.members = Some((members, before));
             }
+            BrokerAnswer::Queues(queues) => self.queues = Some(Ok(queues)),
+            BrokerAnswer::Failed(Ask::Queues, error) => self.queues = Some(Err(error)),
             BrokerAnswer::Time(broker_ms) => self.compare(broker_ms),
             BrokerAnswer::Acted(deed, about) => self.say(format!("{} {about}", deed.done()), false),
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
@@ -248,10 +267,10 @@ impl App {
         self.set_clock(own_ms);
         let now_ms = self.now_ms;
         self.notice.take_if(|notice| notice.until_ms <= now_ms);
-        let due = now_ms.saturating_sub(self.cluster_asked_ms) >= CLUSTER_EVERY_MS;
-        if self.page == Page::Cluster && due {
-            self.cluster_asked_ms = now_ms;
-            return Some(Ask::Cluster);
+        let due = now_ms.saturating_sub(self.page_asked_ms) >= PAGE_EVERY_MS;
+        if let Some(ask) = self.page.ask().filter(|_| due) {
+            self.page_asked_ms = now_ms;
+            return Some(ask);
         }
         if self.due.is_none() && now_ms.abs_diff(self.time_asked_ms) >= TIME_EVERY_MS {
             self.time_asked_ms = now_ms;
@@ -286,6 +305,7 @@ impl App {
             KeyCode::Char('1') => return self.turn_to(Page::Containers),
             KeyCode::Char('2') => return self.turn_to(Page::Alerts),
             KeyCode::Char('3') => return self.turn_to(Page::Cluster),
+            KeyCode::Char('4') => return self.turn_to(Page::Queues),
             KeyCode::Tab => return self.turn(1),
             KeyCode::BackTab => return self.turn(PAGES.len() - 1),
             code => return self.press_on_page(code),
@@ -311,7 +331,7 @@ impl App {
                 KeyCode::Esc => return self.turn_to(Page::Containers),
                 _ => {}
             },
-            (Page::Cluster, _) => {
+            (Page::Cluster | Page::Queues, _) => {
                 if code == KeyCode::Esc {
                     return self.turn_to(Page::Containers);
                 }
@@ -370,8 +390,8 @@ impl App {
         }
         self.page = page;
         self.scroll = TableState::new();
-        self.cluster_asked_ms = self.now_ms;
-        (page == Page::Cluster).then_some(Effect::Ask(Ask::Cluster))
+        self.page_asked_ms = self.now_ms;
+        page.ask().map(Effect::Ask)
     }
 
     /// Returns the selected container. If the list does not contain it, returns the first container of the
@@ -402,6 +422,9 @@ impl App {
                 let at = alerts.iter().position(|(topic, _)| Some(*topic) == chosen);
                 let to = moved(at, alerts.len(), steps).map(|at| alerts[at].0.clone());
                 self.selected_alert = to;
+            }
+            (Page::Queues, _) => {
+                *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
             }
             (Page::Cluster, _) => {}
         }

@@ -1,5 +1,5 @@
 //! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
-//! records, read the state of the cluster, or store a user's action on an alert.
+//! records, read the state of the cluster or of the queues, or store a user's action on an alert.
 //!
 //! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
 //! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
@@ -9,9 +9,11 @@ use aklight_common::client::{
     Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
 };
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_common::worker::{REPORTS, SHOWN_MS};
 use aklight_consumer::forgotten::Forgotten;
 
 use super::alert::Deed;
+use super::queues::Queues;
 use super::record::{Key, Payload, ROLLUP, Subject};
 use crate::cluster::View;
 use crate::http::HttpArgs;
@@ -39,6 +41,8 @@ pub enum Ask {
     Everything(Key),
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
+    /// The queues and their workers.
+    Queues,
     /// The broker's time.
     Time,
     /// Stores a user's action on an alert. The fields are the action, the alert's name, and the record to
@@ -55,6 +59,8 @@ pub enum BrokerAnswer {
     Everything(Key, Vec<Message>, Vec<Message>),
     /// The state of the cluster.
     Cluster(Box<Members>),
+    /// The queues and their workers.
+    Queues(Queues),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
     /// The broker has stored the user's action on an alert.
@@ -93,7 +99,7 @@ impl Asker {
         }
     }
 
-    async fn answer(&self, ask: &Ask, now_ms: u64) -> Result<BrokerAnswer, ClientError> {
+    async fn answer(&self, ask: &Ask, now_ms: u64) -> anyhow::Result<BrokerAnswer> {
         let mut client = Client::connect(self.config.clone()).await?;
         let answer = match ask {
             Ask::Newest => BrokerAnswer::Stored(newest(&mut client).await?),
@@ -110,6 +116,7 @@ impl Asker {
                 let view = self.view(&info).await;
                 BrokerAnswer::Cluster(Box::new(Members { info, view, at_ms: now_ms }))
             }
+            Ask::Queues => BrokerAnswer::Queues(self.queues(now_ms).await?),
             Ask::Time => BrokerAnswer::Time(client.time_ms().await?),
             Ask::Act(deed, about, record) => {
                 client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
@@ -119,6 +126,16 @@ impl Asker {
         // The reply has arrived, so an error while closing the connection does not matter.
         let _ = client.quit().await;
         Ok(answer)
+    }
+
+    /// Asks for the queues, and for the reports of workers that came in lately.
+    async fn queues(&self, now_ms: u64) -> anyhow::Result<Queues> {
+        let mut http = self.http.any()?;
+        let queues = http.get("/messages/queues").await?;
+        let (pattern, from) = (REPORTS.replace('+', "%2B"), now_ms.saturating_sub(SHOWN_MS));
+        // An account may see queues without the right to read the reports.
+        let reports = http.get(&format!("/api/last?match={pattern}&from={from}")).await;
+        Ok(Queues::new(&queues, reports.as_ref().ok())?)
     }
 
     /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about

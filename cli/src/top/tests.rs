@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::app::{App, Effect};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::draw::{Theme, draw};
+use super::queues::Queues;
 use super::rows::Filter;
 
 /// The current time in these tests: 2026-11-26, 00:00 UTC.
@@ -363,6 +364,59 @@ fn the_cluster_is_shown_by_what_every_broker_tells() {
     app.answered(members(1_000, NOW_MS));
     app.answered(members(1_900, NOW_MS + 2_000));
     check(&mut app, include_str!("tests/cluster.txt"));
+}
+
+fn queue(name: &str, [waiting, delayed, in_hand, done]: [u64; 4]) -> Value {
+    let unfinished = waiting + delayed + in_hand;
+    json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
+            "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
+            "counts": { "sent": unfinished + done, "waiting": waiting, "delayed": delayed, "in_hand": in_hand,
+                        "moving": 0, "done": done } })
+}
+
+fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
+    let queues = Queues::new(&json!({ "queues": queues }), Some(&json!({ "records": reports })));
+    app.answered(BrokerAnswer::Queues(queues.expect("queues")));
+}
+
+#[test]
+fn queues_are_shown_with_their_workers() {
+    let report = |names: &str, breaker: &str, reason: Option<&str>, ended: bool| {
+        let payload = json!({ "ts": 0, "breaker": breaker, "jobs": 4, "running": 2, "done": 917,
+                              "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": ended });
+        json!({ "topic": format!("workers/{names}"), "payload": payload })
+    };
+    let mut app = room();
+    assert!(matches!(press(&mut app, "4"), Some(Effect::Ask(Ask::Queues))));
+    show_queues(&mut app, &[], &[]);
+    assert!(screen(&mut app, 80, 24).join("\n").contains("aklight queue send"));
+    let queues = [
+        queue("jobs", [1200, 3, 4, 1834]),
+        queue("jobs.dead", [2, 0, 0, 0]),
+        queue("mails-to-customers-in-europe", [0, 0, 0, 12_345_678]),
+    ];
+    let reports = [
+        report("jobs/web", "closed", None, false),
+        report("jobs/web-2", "open", Some("no disk\u{1b}[2J"), false),
+        report("jobs/gone", "closed", None, true),
+        report("jobs/odd", "ajar", None, false),
+    ];
+    show_queues(&mut app, &queues, &reports);
+    check(&mut app, include_str!("tests/queues.txt"));
+    assert!(matches!(app.tick(NOW_MS + 2_000), Some(Ask::Queues)));
+}
+
+#[test]
+fn many_queues_can_be_scrolled() {
+    let mut app = room();
+    press(&mut app, "4");
+    let queues: Vec<_> = (0..50).map(|n| queue(&format!("q{n}"), [0; 4])).collect();
+    show_queues(&mut app, &queues, &[]);
+    let mut shows = |keys, name| {
+        press(&mut app, keys);
+        screen(&mut app, 80, 24).iter().any(|line| line.starts_with(name))
+    };
+    assert!(!shows("", "q49 ") && shows("G", "q49 ") && shows("g", "q0 "));
 }
 
 #[test]

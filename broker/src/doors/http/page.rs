@@ -44,7 +44,7 @@ macro_rules! asset {
 
 const INDEX: Asset = asset!("index.html", HTML);
 
-const ASSETS: [Asset; 38] = [
+const ASSETS: [Asset; 39] = [
     asset!("style.css", CSS),
     asset!("views.css", CSS),
     asset!("icon.svg", SVG),
@@ -69,6 +69,7 @@ const ASSETS: [Asset; 38] = [
     asset!("overview.js", SCRIPT),
     asset!("own.js", SCRIPT),
     asset!("past.js", SCRIPT),
+    asset!("queues.js", SCRIPT),
     asset!("records.js", SCRIPT),
     asset!("reload.js", SCRIPT),
     asset!("scale.js", SCRIPT),

@@ -12,6 +12,7 @@ mod detail;
 mod help;
 mod hosts;
 mod list;
+mod queues;
 mod theme;
 
 use ratatui::Frame;
@@ -29,8 +30,8 @@ pub use theme::Theme;
 const COLUMNS_MIN: u16 = 80;
 const LINES_MIN: u16 = 24;
 
-/// The number of running containers is shown only if the screen is at least this wide.
-const WIDTH_RUNNING: u16 = 100;
+/// The program's name and the number of running containers are shown only if the screen is at least this wide.
+const WIDTH_WIDE: u16 = 100;
 
 /// Draws the whole screen.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
@@ -46,6 +47,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Containers, false) => list::draw(app, theme, frame, page),
         (Page::Alerts, _) => alerts::draw(app, theme, frame, page),
         (Page::Cluster, _) => cluster::draw(app, theme, frame, page),
+        (Page::Queues, _) => queues::draw(app, theme, frame, page),
     }
     footer(app, theme, frame, bottom);
     if app.help {
@@ -64,8 +66,11 @@ fn too_small(frame: &mut Frame<'_>) {
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
-    let mut left = vec![Span::styled(" aklight ", theme.accent())];
-    for (page, name) in PAGES.iter().zip(["1 Containers", "2 Alerts", "3 Cluster"]) {
+    let mut left = Vec::new();
+    if area.width >= WIDTH_WIDE {
+        left.push(Span::styled(" aklight ", theme.accent()));
+    }
+    for (page, name) in PAGES.iter().zip(["1 Containers", "2 Alerts", "3 Cluster", "4 Queues"]) {
         let style = if *page == app.page { theme.selected() } else { theme.quiet() };
         left.push(Span::styled(format!(" {name} "), style));
         if *page == Page::Alerts && firing > 0 {
@@ -96,7 +101,7 @@ fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
     if bad > 0 {
         spans.push(Span::styled(format!("  {bad} not well"), theme.tone(Tone::Warn)));
     }
-    if running > 0 && width >= WIDTH_RUNNING {
+    if running > 0 && width >= WIDTH_WIDE {
         spans.push(Span::styled(format!("  {running} running"), theme.quiet()));
     }
     spans
@@ -115,7 +120,7 @@ fn link(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
             (format!("○ lost, {again}: {reason}"), Tone::Bad)
         }
     };
-    let text = format!("  {}", bars::fit(&text, width_max));
+    let text = format!(" {}", bars::fit(&text, width_max));
     Line::from(Span::styled(text, theme.tone(tone))).alignment(Alignment::Right)
 }
 
@@ -150,6 +155,7 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             &[("↑↓", "select"), ("a", "acknowledge"), ("m", "mute 1h"), ("u", "unmute")]
         }
         (Page::Cluster, _) => &[],
+        (Page::Queues, _) => &[("↑↓", "scroll")],
     };
     let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
     let mut spans = Vec::new();

@@ -1,25 +1,26 @@
 //! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every
-//! container in its log (`containers`).
+//! container in its log (`containers`), then queues and their workers (`queues`).
 //!
 //! Every broker has copies of all records, so all brokers report the same container values. So a scraper needs the
 //! container values of only one broker.
 //!
 //! The broker's own metrics describe all topics, so they need the right `read #`. A caller with a narrower right gets
-//! only the containers that it may read.
+//! only the containers, queues and workers that it may see.
 //!
 //! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
 mod containers;
 mod exposition;
+mod queues;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
 use aklight_auth::Permission;
 use aklight_common::Pattern;
-use aklight_store::Access;
 use aklight_store::stats::Stats;
+use aklight_store::{Access, StoreError};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -108,7 +109,7 @@ pub(super) async fn answer(
 ) -> Result<Response, Problem> {
     let metrics = &shared.metrics;
     let rights = store.caller().check("GET /metrics", "read metrics/docker/#", |rights| {
-        containers::readable(rights, containers::SAMPLES).is_some()
+        containers::readable(rights, containers::SAMPLES).is_some() || queues::may_see_any(rights)
     })?;
     let mut own = String::new();
     if rights.has(Permission::Read, &Pattern::all()) {
@@ -118,16 +119,16 @@ pub(super) async fn answer(
     }
     let kind = [(header::CONTENT_TYPE, KIND)];
     let names = metrics.names;
+    let queues = store.queues().await?;
     let turn = metrics.reading.clone().acquire_owned().await;
     let reading = tokio::task::spawn_blocking(move || {
         // `turn` is a semaphore permit that limits concurrent reads. It is held until the read is done, even if the
         // client no longer waits for the reply.
         let _turn = turn;
-        containers::text(&store, names)
+        Ok::<_, StoreError>(containers::text(&store, names)? + &queues::text(&store, &queues)?)
     });
-    let containers =
-        reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
-    Ok((kind, to_text(&own) + &containers).into_response())
+    let others = reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
+    Ok((kind, to_text(&own) + &others).into_response())
 }
 
 /// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both

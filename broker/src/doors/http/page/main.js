@@ -14,6 +14,7 @@ import { HostView } from './host.js';
 import { follow, logOut, loginForm, takeToken } from './login.js';
 import { Overview } from './overview.js';
 import { Own } from './own.js';
+import { Queues } from './queues.js';
 import { Store } from './store.js';
 import { Stream } from './stream.js';
 import { NOBODY } from './watching.js';
@@ -51,6 +52,7 @@ function named() {
   if (name === 'h' && rest.length === 1) return ['overview', () => new HostView(store, rest)];
   if (name === 'metrics') return ['metrics', () => new Own(store)];
   if (name === 'alerts') return ['alerts', () => new Alerts(store)];
+  if (name === 'queues') return ['queues', () => new Queues(store)];
   if (name === 'cluster') return ['cluster', () => new Cluster(store)];
   if (name === 'access') return ['access', () => new Access()];
   return ['overview', () => new Overview(store)];

@@ -3,11 +3,11 @@
 
 const TEXTS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
   'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',
-  'engine_error', 'fire', 'for']);
+  'engine_error', 'fire', 'for', 'breaker']);
 const MOMENTS = new Set(['ts', 'since', 'created', 'started', 'last_ts', 'until', 'muted_until']);
 const LISTS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
 const WORDS = new Set(['channels']);
-const NEEDED = { alerts: ['state', 'rule', 'topic'], actions: ['action', 'rule', 'match'], deliveries: ['status'], events: ['event'] };
+const NEEDED = { alerts: ['state', 'rule', 'topic'], actions: ['action', 'rule', 'match'], deliveries: ['status'], events: ['event'], workers: ['breaker'] };
 // The latest time that a date can represent, the largest number that a chart can show, and the maximum length of a list
 // and of a text.
 const LAST = 8.64e15;

@@ -1,0 +1,137 @@
+//! The page of queues. It shows the numbers of each queue's messages, and each worker with its circuit breaker.
+
+use aklight_common::queue::{Counts, QueueView};
+use aklight_common::worker::BreakerState;
+use ratatui::Frame;
+use ratatui::layout::Rect;
+use ratatui::style::{Modifier, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+
+use super::bars::fit_name;
+use super::theme::Theme;
+use super::{instead, rule};
+use crate::output::printable;
+use crate::top::app::App;
+use crate::top::figures;
+use crate::top::queues::{Queues, Worker};
+use crate::top::rows::Tone;
+
+/// The titles of the columns, and whether each holds numbers, which are aligned to the right.
+type Columns = [(&'static str, bool)];
+
+const QUEUES: &Columns = &[
+    ("QUEUE", false),
+    ("WAITING", true),
+    ("DELAYED", true),
+    ("IN HAND", true),
+    ("MOVING", true),
+    ("DONE", true),
+    ("SENT", true),
+    ("OLDEST", true),
+];
+
+const WORKERS: &Columns = &[
+    ("QUEUE", false),
+    ("WORKER", false),
+    ("BREAKER", false),
+    ("RUNNING", true),
+    ("DONE", true),
+    ("FAILED", true),
+    ("LAST FAILURE", false),
+];
+
+/// A name takes at most this part of the screen's width, so that the numbers fit on the smallest screen.
+const NAME_PART: usize = 5;
+
+const NO_QUEUES: [&str; 4] = [
+    "There are no queues yet. The first message creates one:",
+    "",
+    "  aklight queue send jobs 'resize 17.png'",
+    "  aklight work jobs -- ./resize.sh",
+];
+
+/// Draws the page of queues.
+pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let Queues { queues, workers } = match &app.queues {
+        None => return instead(theme, frame, area, &["Asking a broker…".to_owned()]),
+        Some(Err(error)) => {
+            let text = format!("The queues are not known: {}", printable(error.as_bytes()));
+            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
+        }
+        Some(Ok(all)) => all,
+    };
+    if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
+        return instead(theme, frame, area, &NO_QUEUES.map(str::to_owned));
+    }
+    let title = |text: String| rule(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let room = usize::from(area.width) / NAME_PART;
+    let mut lines = vec![title(format!("Queues {}", queues.len()))];
+    let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, room)).collect();
+    lines.extend(table(theme, QUEUES, rows));
+    lines.extend([Line::default(), title("Workers".to_owned())]);
+    let note = |text: &'static str| Line::styled(text, theme.quiet());
+    match workers.as_deref() {
+        None => lines.push(note(" Not shown: they need the right 'read workers/#'.")),
+        Some([]) => lines.push(note(" None runs. Start one with: aklight work QUEUE -- COMMAND")),
+        Some(workers) => {
+            let rows = workers.iter().map(|it| worker(it, theme, room)).collect();
+            lines.extend(table(theme, WORKERS, rows));
+        }
+    }
+    let first = app.scroll.offset().min(lines.len().saturating_sub(area.height.into()));
+    *app.scroll.offset_mut() = first;
+    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+}
+
+fn queue(view: &QueueView, now_ms: u64, theme: Theme, room: usize) -> Vec<Span<'static>> {
+    let Counts { sent, waiting, delayed, in_hand, moving, done } = view.counts;
+    let has_dead_letters = view.name.without_dead().is_some() && waiting > 0;
+    let style = if has_dead_letters { theme.tone(Tone::Warn) } else { Style::new() };
+    let mut cells = vec![Span::styled(fit_name(view.name.as_str(), room), style)];
+    cells.extend([waiting, delayed, in_hand, moving, done, sent].map(|n| Span::raw(n.to_string())));
+    let age = view.oldest_ms.map(|ms| figures::duration(now_ms.saturating_sub(ms)));
+    cells.push(Span::raw(age.unwrap_or_default()));
+    cells
+}
+
+fn worker(
+    Worker { queue, name, report }: &Worker,
+    theme: Theme,
+    room: usize,
+) -> Vec<Span<'static>> {
+    let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), room));
+    let tone = match report.breaker {
+        BreakerState::Closed => Tone::Good,
+        BreakerState::HalfOpen => Tone::Warn,
+        BreakerState::Open => Tone::Bad,
+    };
+    let reason = printable(report.reason.as_deref().unwrap_or_default().as_bytes());
+    vec![
+        fit(queue),
+        fit(name),
+        Span::styled(format!("● {}", report.breaker.as_str()), theme.tone(tone)),
+        Span::raw(format!("{}/{}", report.running, report.jobs)),
+        Span::raw(report.done.to_string()),
+        Span::raw(report.failed.to_string()),
+        Span::styled(reason, theme.quiet()),
+    ]
+}
+
+/// Returns the lines of a table with its heading. Each column is as wide as its widest cell.
+fn table(theme: Theme, columns: &Columns, mut rows: Vec<Vec<Span<'static>>>) -> Vec<Line<'static>> {
+    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    rows.insert(0, columns.iter().map(|(title, _)| Span::styled(*title, heading)).collect());
+    let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..columns.len()).map(width).collect();
+    let line = |row: Vec<Span<'static>>| {
+        let cells = row.into_iter().zip(&widths).zip(columns);
+        let spans = cells.flat_map(|((cell, width), (_, is_number))| {
+            let (fill, gap) = (Span::raw(" ".repeat(width - cell.width())), Span::raw("  "));
+            if *is_number { [fill, cell, gap] } else { [cell, fill, gap] }
+        });
+        spans.collect()
+    };
+    rows.into_iter().map(line).collect()
+}
