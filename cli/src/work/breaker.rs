@@ -52,7 +52,7 @@ pub struct Breaker {
 }
 
 impl Breaker {
-    /// Returns a closed breaker that opens for `pause_ms` after `failures_max` failures in a row. With 0 it never opens.
+    /// Returns a closed breaker. It opens for `pause_ms` after `failures_max` failures in a row, unless that is 0.
     pub fn new(failures_max: u32, pause_ms: u64) -> Self {
         Self { failures_max, pause_ms, state: State::Closed { failures: 0 }, turn: 0 }
     }

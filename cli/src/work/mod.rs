@@ -22,10 +22,10 @@ use std::cell::{Cell, RefCell};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use aklight_common::client::{Client, ClientConfig};
+use aklight_common::client::{Client, ClientConfig, ClientError};
 use aklight_common::clock::SystemClock;
 use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use futures_util::future::join_all;
 use nix::unistd::gethostname;
 use tokio::signal::unix::{SignalKind, signal};
@@ -80,6 +80,8 @@ async fn work(
     let jobs = (0..args.jobs).map(|_| async {
         if let Err(error) = job.work(Link::new(config.clone())).await {
             state.enter(Phase::Finishing);
+            // The text of a refusal contains its cause, which would otherwise be printed twice.
+            let error = if error.is::<ClientError>() { anyhow!("{error}") } else { error };
             failure.borrow_mut().get_or_insert(error);
         }
     });

@@ -1,7 +1,7 @@
 //! Runs the command for one message: feeds its standard input, copies its standard error, and waits for its end.
 //!
 //! The command has a process group of its own, so Ctrl-C in the terminal reaches only the worker. When the command
-//! ends, or a [`Process`] is dropped, the whole group is killed. So nothing works on a message after its result is known.
+//! ends, or a [`Process`] is dropped, the whole group is killed. So nothing continues to work on the message.
 //!
 //! Invariant: the command is reaped only after its group was killed. Until then no other process can get its id.
 
