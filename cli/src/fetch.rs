@@ -52,7 +52,8 @@ pub struct FetchArgs {
     output: OutputArgs,
 }
 
-fn wait(text: &str) -> Result<Duration, String> {
+/// Parses how long a request waits for its first record or message.
+pub fn wait(text: &str) -> Result<Duration, String> {
     let longest = Duration::from_millis(FETCH_WAIT_MS_MAX);
     match humantime::parse_duration(text) {
         Ok(wait) if wait <= longest => Ok(wait),

@@ -103,7 +103,7 @@ impl Http {
         let mut refusal = None;
         for n in 0..self.addresses.len() {
             let url = format!("http://{}{path}", self.addresses[n]);
-            match self.send(&self.addresses[n], Method::GET, path, None).await {
+            match self.send(&self.addresses[n], Method::GET, path, None, QUESTION_TIMEOUT).await {
                 Ok(response) => {
                     // Moves the broker that answered to the front of the list, so that the next query does not wait for
                     // a silent broker again.
@@ -126,10 +126,27 @@ impl Http {
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
+        self.once(method, path, body, ORDER_TIMEOUT).await
+    }
+
+    /// Sends a GET request that takes messages out of a queue, and is therefore an order. The broker may wait for
+    /// `wait` before it answers.
+    pub async fn take(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
+        self.once(Method::GET, path, None, ORDER_TIMEOUT + wait).await
+    }
+
+    /// Sends a request to the first broker that accepts a connection.
+    async fn once(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        patience: Duration,
+    ) -> anyhow::Result<Value> {
         let mut trouble = Vec::new();
         for address in &self.addresses {
             let url = format!("http://{address}{path}");
-            match self.send(address, method.clone(), path, body).await {
+            match self.send(address, method.clone(), path, body, patience).await {
                 Ok(response) => return json(&url, response).await,
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Unsent(why)) => trouble.push(format!("{url} ({why})")),
@@ -157,8 +174,8 @@ impl Http {
         method: Method,
         path: &str,
         body: Option<&Value>,
+        patience: Duration,
     ) -> Result<Response, Failure> {
-        let patience = if method == Method::GET { QUESTION_TIMEOUT } else { ORDER_TIMEOUT };
         let mut request = self.request(address, method, path).await?.timeout(patience);
         if let Some(body) = body {
             request = request.json(body);

@@ -26,6 +26,7 @@ mod login;
 mod login_link;
 mod output;
 mod produce;
+mod queue;
 mod rules;
 mod secret;
 mod stored;
@@ -86,6 +87,8 @@ enum Command {
     Produce(produce::ProduceArgs),
     /// Show stored records, from an offset on
     Fetch(fetch::FetchArgs),
+    /// Send and receive the messages of queues, and manage queues
+    Queue(queue::QueueArgs),
     /// List topics
     Topics(topics::TopicsArgs),
     /// Show brokers, leaders and how far copies are behind; add, remove or replace brokers
@@ -184,6 +187,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Tail(args) => tail::run(&args),
         Command::Produce(args) => produce::run(&args),
         Command::Fetch(args) => fetch::run(&args),
+        Command::Queue(args) => queue::run(&args),
         Command::Topics(args) => topics::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::LoginLink(args) => login_link::run(&args),

@@ -158,7 +158,8 @@ pub fn message_json(message: &Message) -> Value {
     record
 }
 
-fn bytes_json(bytes: &[u8]) -> Value {
+/// Returns bytes as a string if they are valid UTF-8, and as an array otherwise.
+pub fn bytes_json(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| json!(bytes), |text| json!(text))
 }
 

@@ -24,7 +24,7 @@ use crate::output::{Format, Output, OutputArgs};
 /// The maximum number of lines in one batch. It is large enough that the round trip to the broker adds
 /// little time per line. It is small enough that the first answers arrive while more input is being
 /// read.
-const BATCH_LINES_MAX: usize = 500;
+pub const BATCH_LINES_MAX: usize = 500;
 
 /// The arguments of `aklight produce`.
 #[derive(Debug, Args)]
@@ -46,7 +46,8 @@ pub struct ProduceArgs {
     output: OutputArgs,
 }
 
-fn header(text: &str) -> Result<(String, String), String> {
+/// Parses a header.
+pub fn header(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let (name, value) = pair.ok_or("a header is a name, = and a value, as in trace=4bf9")?;
     Ok((name.to_owned(), value.to_owned()))
@@ -122,7 +123,7 @@ impl Sender<'_> {
 
 /// Returns the lines of standard input. A separate thread reads them, because reading blocks. Nobody waits for the
 /// thread, so it does not keep the process from ending.
-fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> {
+pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> {
     let (sender, lines) = mpsc::channel(BATCH_LINES_MAX);
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         let mut input = std::io::stdin().lock();

@@ -164,3 +164,46 @@ fn headers_are_shown_in_their_order_and_names_may_repeat() {
     let record: serde_json::Value = serde_json::from_str(&fetched).expect("json");
     assert_eq!(record["headers"], serde_json::json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
 }
+
+#[test]
+fn messages_are_sent_received_counted_and_moved() {
+    let broker = broker();
+    let to = broker.brokers.as_str();
+    let queue = |args: &[&str]| stdout_of(&[&["queue"], args, &[to]].concat());
+    let json = |args: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&queue(&[args, &["--output=json"]].concat())).expect("JSON")
+    };
+    queue(&["create", "jobs", "--attempts=1", "--hold=1h"]);
+    assert_eq!(run(&["queue", "create", "jobs", to]).status.code(), Some(1));
+    let first = ["send", "jobs", "a|b", "--group=g", "--dedup=1", "--ttl=1h", "--header=by=me"];
+    queue(&first);
+    queue(&first);
+    queue(&["send", "jobs", "later", "--delay=1h"]);
+    let mut child = aklight(&["queue", "send", "jobs", to])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("started");
+    child.stdin.take().expect("piped").write_all(b"one\ntwo\n").expect("written");
+    assert!(wait_for_end(&mut child).success());
+
+    // The only attempt of the first message times out, so it becomes a dead letter.
+    assert_eq!(json(&["receive", "jobs", "--keep", "--hold=1ms"])["data"], "a|b");
+    let dead = json(&["receive", "jobs.dead", "--keep", "--hold=1ms", "--wait=60s"]);
+    assert_eq!(dead["attributes"]["$from"], "jobs");
+    let received = queue(&["receive", "jobs", "--max=10"]);
+    assert!(received.contains(".1  one\n") && received.ends_with(".1  two\n"), "{received}");
+    wait_until("the dead letter is moved", || json(&["redrive", "jobs.dead"])["moved"] == 1);
+    let back = json(&["receive", "jobs", "--wait=60s"]);
+    assert_eq!([&back["group"], &back["data"]], ["g", "a|b"]);
+    assert_eq!(back["attributes"], serde_json::json!({ "by": "me" }));
+    assert_eq!(queue(&["receive", "jobs"]), "");
+
+    let counts =
+        || queue(&["stats", "jobs"]).split_whitespace().skip(8).collect::<Vec<_>>().join(" ");
+    wait_until("all but the delayed message are done", || counts() == "jobs 0 1 0 0 4 5");
+    queue(&["purge", "jobs"]);
+    assert_eq!(counts(), "jobs 0 0 0 0 5 5");
+    queue(&["delete", "jobs"]);
+    assert_eq!(run(&["queue", "stats", "jobs", to]).status.code(), Some(1));
+}

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use assert_cmd::cargo::cargo_bin;
 
-const COMMANDS: [&str; 24] = [
+const COMMANDS: [&str; 25] = [
     "up",
     "broker",
     "producer",
@@ -17,6 +17,7 @@ const COMMANDS: [&str; 24] = [
     "tail",
     "produce",
     "fetch",
+    "queue",
     "topics",
     "cluster",
     "login-link",

@@ -1,0 +1,92 @@
+//! `aklight queue receive`: prints the next messages of a queue, and finishes them.
+//!
+//! The messages are finished after all of them are printed. If printing fails, the connection closes, and the broker
+//! returns them. For the same reason `--keep` cannot use the line protocol, and receives over HTTP.
+
+use std::time::Duration;
+
+use aklight_common::client::OwnedTask;
+use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
+use anyhow::Context;
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::milliseconds;
+use crate::fetch;
+use crate::http::HttpArgs;
+use crate::output::{Format, Output, OutputArgs, bytes_json, printable};
+
+/// The arguments of `aklight queue receive`.
+#[derive(Debug, Args)]
+pub(super) struct ReceiveArgs {
+    /// The name of the queue
+    queue: QueueName,
+    /// The maximum number of messages
+    #[arg(long, value_name = "N", default_value_t = 1,
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(RECEIVE_MAX)))]
+    max: u32,
+    /// How long to wait for the first message
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::wait)]
+    wait: Duration,
+    /// Do not finish the messages; they come back after the visibility timeout, which counts as a failed attempt
+    #[arg(long)]
+    keep: bool,
+    /// The visibility timeout for --keep; that of the queue by default
+    #[arg(long, value_name = "TIME", requires = "keep", value_parser = milliseconds)]
+    hold: Option<u64>,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Receives and prints the messages. It prints nothing if there are none.
+pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
+    let (queue, max, wait_ms) =
+        (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
+    let mut output = Output::new(&args.output);
+    if args.keep {
+        let hold = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+        let path = format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{hold}");
+        let answer = args.http.any()?.take(&path, args.wait).await?;
+        let messages =
+            answer["messages"].as_array().context("the broker's answer holds no messages")?;
+        return messages.iter().try_for_each(|message| print(&mut output, message));
+    }
+    let mut client = args.http.brokers.connect().await?;
+    let tasks = client.receive(queue, max, wait_ms, None).await?;
+    tasks.iter().try_for_each(|task| print(&mut output, &message_json(task)))?;
+    let receipts: Vec<_> = tasks.iter().map(|task| task.receipt).collect();
+    client.done(queue, &receipts).await.context("the messages may be handed out again")?;
+    Ok(client.quit().await?)
+}
+
+/// Returns a message with the field names that it has over HTTP.
+fn message_json(task: &OwnedTask) -> Value {
+    let attributes = task.extras.get().headers();
+    let attributes: Map<_, _> =
+        attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
+    json!({
+        "id": task.receipt.id,
+        "receipt": task.receipt,
+        "attempt": task.receipt.attempt,
+        "group": bytes_json(&task.group),
+        "data": bytes_json(&task.payload),
+        "attributes": attributes,
+    })
+}
+
+fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
+    if output.format() == Format::Json {
+        return Ok(output.line(&message.to_string())?);
+    }
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let mut cells = ["receipt", "group", "data"].map(|field| text(&message[field])).to_vec();
+    cells.extend(message.get("encoding").map(|encoding| format!("({})", text(encoding))));
+    // The history is too long for a line. JSON shows it.
+    let attributes = message["attributes"].as_object().into_iter().flatten();
+    let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);
+    cells.extend(attributes.map(|(name, value)| format!("{name}={}", text(value))));
+    cells.retain(|cell| !cell.is_empty());
+    Ok(output.line(&printable(cells.join("  ").as_bytes()))?)
+}
