@@ -340,8 +340,8 @@ fn segments_max(config: &StoreConfig) -> u64 {
     bytes / config.log.segment_bytes + 2
 }
 
-/// Raises the limit of open files for the clients of messages over HTTP, as far as the system allows. Returns the number
-/// of files that remain for them besides the `needed` ones.
+/// Raises the limit of open files for the clients of messages over HTTP, as far as the system allows. Returns the
+/// number of files that remain for them besides the `needed` ones.
 fn spare_files(needed: u64) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     let raised = (needed + http::MESSAGING_MAX as u64).min(hard).max(soft);

@@ -59,8 +59,8 @@ impl Access {
         ConsumerView { id, positions, lag }
     }
 
-    /// Sets a persistent consumer back to the first records that were received at or after `time_us` (microseconds since
-    /// the Unix epoch). A position that is earlier already stays.
+    /// Sets a persistent consumer back to the first records that were received at or after `time_us` (microseconds
+    /// since the Unix epoch). A position that is earlier already stays.
     ///
     /// # Errors
     /// When the caller may not use the id, the consumer is unknown or connected, or the change cannot be stored.

@@ -81,7 +81,7 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
     Some(When::of(partition).came_in_us(start, batches.first()?.header.first_time_us))
 }
 
-/// Returns the offset of the first retained record that was received at or after `time_us`, or the end of the partition.
+/// Returns the offset of the first retained record that was received at or after `time_us`, or the partition's end.
 #[must_use]
 pub fn first_since(partition: &Partition, time_us: u64) -> Offset {
     let (when, end) = (When::of(partition), partition.end());

@@ -46,7 +46,7 @@ pub(super) const KNOWN_MAX: usize = 256;
 pub(super) const STREAMS_MAX: usize = 32;
 
 /// The maximum number of connections that send, receive or follow messages. It is enough for 10,000 event streams and
-/// some thousand workers that wait. Each takes about 10 KiB.
+/// some thousand workers that wait.
 pub const MESSAGING_MAX: usize = 16_384;
 
 /// The number of such connections that are allowed even if the system allows few open files.

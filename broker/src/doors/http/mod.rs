@@ -20,6 +20,7 @@ mod auth;
 mod body;
 mod cluster;
 mod credential;
+mod detached;
 mod docs;
 mod following;
 mod guard;
@@ -34,9 +35,11 @@ mod routes;
 mod schemas;
 
 use std::convert::Infallible;
+use std::future::{pending, poll_fn};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use aklight_auth::{Attempt, Caller, Denial, Gate};
@@ -45,12 +48,16 @@ use aklight_store::events::Events;
 use aklight_store::{Access, Store, Telemetry};
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::Method;
 use axum::http::request::Parts;
+use axum::response::Response;
+use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -61,6 +68,7 @@ use crate::doors::shared::SharedLines;
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
 use api::Api;
+use detached::Detached;
 use guard::Guard;
 use limited::connection::{LimitedConnection, accept};
 use limited::{Lease, Turns};
@@ -225,19 +233,53 @@ pub async fn converse(
 ) -> io::Result<()> {
     let router = door.plain.filter(|_| !is_tls).unwrap_or(door.router);
     let socket = LimitedConnection::new(tokio::io::join(reading, writing), place, is_tls);
+    // In a box, hyper's state is freed before a detached answer is sent.
+    match Box::pin(answer_requests(socket, router, door.stopping)).await? {
+        Some((socket, answer)) => detached::send(socket, answer).await,
+        None => Ok(()),
+    }
+}
+
+/// Answers the requests of a connection until it ends, or until an answer is [`Detached`]. Returns such an answer
+/// unsent, with the socket.
+async fn answer_requests<S: AsyncRead + AsyncWrite + Unpin>(
+    socket: LimitedConnection<S>,
+    router: Router,
+    stopping: CancellationToken,
+) -> io::Result<Option<(LimitedConnection<S>, Response)>> {
     let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(router));
+    let unsent = Arc::new(Mutex::new(None::<Response>));
+    let kept = unsent.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(lease.clone()));
-        let answer = routes.call(request);
-        async { Ok::<_, Infallible>(problem::standardize(answer.await?).await) }
+        let (version, is_head) = (request.version(), request.method() == Method::HEAD);
+        let (answer, kept) = (routes.call(request), kept.clone());
+        async move {
+            let mut answer = problem::standardize(answer.await?).await;
+            if is_head || answer.extensions().get::<Detached>().is_none() {
+                return Ok::<_, Infallible>(answer);
+            }
+            *answer.version_mut() = version;
+            *kept.lock() = Some(answer);
+            pending().await
+        }
     });
     let mut builder = http1::Builder::new();
     builder.max_buf_size(limited::HEAD_BYTES_MAX).max_header_size(limited::HEAD_BYTES_MAX);
     builder.timer(TokioTimer::new()).header_read_timeout(limited::HEAD_WAIT);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
-    if let Some(ended) = door.stopping.run_until_cancelled(connection.as_mut()).await {
-        return ended.map_err(io::Error::other);
-    }
-    connection.as_mut().graceful_shutdown();
-    connection.await.map_err(io::Error::other)
+    let mut connection = builder.serve_connection(TokioIo::new(socket), service);
+    let mut stopped = pin!(stopping.cancelled().fuse());
+    let serving = poll_fn(|context| {
+        if stopped.as_mut().poll(context).is_ready() {
+            Pin::new(&mut connection).graceful_shutdown();
+        }
+        // Handlers run within this call, so an unsent answer needs no wake-up of its own.
+        match Pin::new(&mut connection).poll(context) {
+            Poll::Pending if unsent.lock().is_some() => Poll::Ready(Ok(())),
+            polled => polled,
+        }
+    });
+    serving.await.map_err(io::Error::other)?;
+    let answer = unsent.lock().take();
+    Ok(answer.map(|answer| (connection.into_parts().io.into_inner(), answer)))
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use aklight_common::{Offset, PartitionId};
 use aklight_store::{Start, StoreError};
 use axum::body::{Body, Bytes};
-use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::extract::{ConnectInfo, Extension, Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
@@ -32,6 +32,7 @@ use utoipa::IntoParams;
 use super::events::Events;
 use super::times::Since;
 use super::topics::pattern;
+use crate::doors::http::detached::Detached;
 use crate::doors::http::following::{Following, Woken};
 use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
@@ -41,9 +42,9 @@ use crate::doors::shared::{SharedLines, Subscriber};
 /// How long a stream may be silent before it sends `alive`. Proxies often close a connection after 30 s of silence.
 const ALIVE_EVERY: Duration = Duration::from_secs(15);
 
-/// After a commit, a stream waits this long for each open stream before it reads. Every commit wakes all streams. The
-/// pause limits them to 20,000 reads a second together, so that they leave the processor to writers.
-const PAUSE_A_STREAM: Duration = Duration::from_micros(50);
+/// Every commit wakes all streams. Before it reads, each waits once to twice this long for each open stream. That
+/// limits them to 40,000 reads a second together, and spreads the reads, so that writers do not wait behind them.
+const PAUSE_A_STREAM: Duration = Duration::from_micros(25);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -115,6 +116,7 @@ pub(crate) async fn subscribe(
         events: Events::new(positions),
         lines: shared.event_lines.clone(),
         _counted: shared.event_lines.join(),
+        rank: shared.event_lines.subscribers(),
         has_more: true,
         has_ended: false,
     });
@@ -124,12 +126,8 @@ pub(crate) async fn subscribe(
         Some((Ok::<_, Infallible>(streaming.next().await?), streaming))
     });
     // The last header tells nginx not to buffer the reply.
-    let head = [
-        ("content-type", "text/event-stream"),
-        ("connection", "close"),
-        ("x-accel-buffering", "no"),
-    ];
-    Ok((head, Body::from_stream(pieces)).into_response())
+    let head = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+    Ok((head, Extension(Detached), Body::from_stream(pieces)).into_response())
 }
 
 struct Streaming {
@@ -137,6 +135,8 @@ struct Streaming {
     events: Events,
     lines: Arc<SharedLines>,
     _counted: Subscriber,
+    /// The number of streams when this one began. It decides how long this stream pauses, compared with the others.
+    rank: usize,
     /// Whether more records can be read at once.
     has_more: bool,
     has_ended: bool,
@@ -153,7 +153,11 @@ impl Streaming {
             if self.has_ended {
                 return None;
             }
-            let pause = || PAUSE_A_STREAM * self.lines.subscribers() as u32;
+            let pause = || {
+                // This stream is one of them, so their number is not zero.
+                let streams = self.lines.subscribers();
+                PAUSE_A_STREAM * (streams + self.rank % streams) as u32
+            };
             match self.following.wait(self.has_more, pause).await {
                 Woken::Records => self.read(),
                 Woken::Silence => self.say_time("alive"),
