@@ -8,6 +8,8 @@ use std::fmt;
 
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 
+use crate::QueueEvent;
+
 /// A record, identified by the number that its producer wrote into its payload.
 ///
 /// Numbers are assigned from 0 without gaps, in the order in which records are first sent, so that the table of records
@@ -18,8 +20,9 @@ pub struct RecordId(pub u64);
 impl RecordId {
     const FOREIGN: u64 = 1 << 63;
 
-    /// Returns an id for a record that the test harness did not produce. The id is made from a digest of the
-    /// record's content. The oracle can check only that such a record keeps its content and its position.
+    /// Returns an id for a record that no producer of the test harness sent, such as a record of a queue. The id is
+    /// made from a digest of the record's content. The oracle can check only that such a record keeps its content and
+    /// its position.
     #[must_use]
     pub const fn foreign(digest: u64) -> Self {
         Self(digest | Self::FOREIGN)
@@ -190,6 +193,8 @@ pub enum Event {
         /// A digest of the entry's content.
         digest: u64,
     },
+    /// A sender or a worker of a queue does or sees something.
+    Queue(QueueEvent),
     /// All faults are repaired, and the clients continue.
     Healed {
         /// The time of the event.

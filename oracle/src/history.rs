@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use crate::ledger::Ledger;
-use crate::{Event, Outcome, RecordId};
+use crate::messages::Messages;
+use crate::{Event, Outcome, QueueCounts, RecordId};
 
 /// A record that was sent. It takes only 24 bytes, because there are millions of them.
 #[derive(Debug, Clone, Copy)]
@@ -61,6 +62,7 @@ pub struct History {
     starts: BTreeMap<PartitionId, Offset>,
     ends: BTreeMap<PartitionId, Offset>,
     counts: Counts,
+    messages: Messages,
 }
 
 impl History {
@@ -68,6 +70,17 @@ impl History {
     #[must_use]
     pub const fn counts(&self) -> Counts {
         self.counts
+    }
+
+    /// Returns the counts of the queues' messages.
+    #[must_use]
+    pub const fn queue_counts(&self) -> QueueCounts {
+        self.messages.counts
+    }
+
+    /// Returns the messages that were sent to queues.
+    pub(crate) const fn messages(&self) -> &Messages {
+        &self.messages
     }
 
     /// Returns a record that was sent.
@@ -107,6 +120,7 @@ impl History {
                 self.note_sent(*record, *connection, *key, *topic, once.is_some());
             }
             Event::Answered { record, outcome, .. } => self.note_answer(*record, *outcome),
+            Event::Queue(event) => self.messages.note(*event),
             Event::Read(_) => self.counts.read += 1,
             Event::Delivered { .. } => self.counts.delivered += 1,
             Event::CopyBegins { partition, start, .. } => {

@@ -14,17 +14,23 @@
 //!
 //! The harness must give each record a unique number and write that number into the payload. It must
 //! report an outcome as unknown exactly when it cannot tell whether the record was stored.
+//!
+//! The messages of work queues have events of their own ([`QueueEvent`]), and take about 500 bytes each.
 
 mod event;
 mod history;
 mod invariants;
 mod ledger;
 mod limits;
+mod messages;
 mod oracle;
+mod queue_event;
 mod violation;
 
 pub use event::{Event, Once, Outcome, RecordId, Seen};
 pub use history::{Counts, History};
 pub use limits::Limits;
+pub use messages::QueueCounts;
 pub use oracle::Oracle;
+pub use queue_event::{QueueEvent, Task};
 pub use violation::{Rule, Violation};

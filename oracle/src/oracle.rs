@@ -8,7 +8,7 @@ use crate::history::Counts;
 use crate::invariants::{self, Invariant};
 use crate::limits::Limits;
 use crate::violation::Found;
-use crate::{Event, History, Violation};
+use crate::{Event, History, QueueCounts, Violation};
 
 /// Checks a history against the promises of AKLight.
 pub struct Oracle {
@@ -46,6 +46,12 @@ impl Oracle {
     #[must_use]
     pub const fn counts(&self) -> Counts {
         self.history.counts()
+    }
+
+    /// Returns the counters of the queues' messages so far.
+    #[must_use]
+    pub const fn queue_counts(&self) -> QueueCounts {
+        self.history.queue_counts()
     }
 
     /// Runs the final checks. Call this after the contents of all replicas have been reported. Returns the

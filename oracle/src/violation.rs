@@ -20,6 +20,13 @@ pub enum Rule {
     Settles,
     Replicas,
     Kept,
+    Worked,
+    Genuine,
+    Finished,
+    OneWorker,
+    GroupOrder,
+    Attempts,
+    DeadOnce,
 }
 
 impl Rule {
@@ -41,6 +48,13 @@ impl Rule {
             Self::Settles => "the cluster recovers when all faults are repaired",
             Self::Replicas => "replicas apply the same entries",
             Self::Kept => "no record is deleted before its retention time",
+            Self::Worked => "every acknowledged message is finished or becomes a dead letter",
+            Self::Genuine => "workers receive only messages that were sent",
+            Self::Finished => "a finished message is not handed out again",
+            Self::OneWorker => "a message is not handed out while a worker holds it",
+            Self::GroupOrder => "the messages of a group are handed out in order",
+            Self::Attempts => "each attempt has a higher number than the one before",
+            Self::DeadOnce => "a dead letter arrives once",
         }
     }
 }

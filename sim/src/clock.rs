@@ -1,7 +1,7 @@
 //! The clocks of the brokers. Each shows the simulated time, and can be set to be fast or slow.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use aklight_common::clock::Clock;
 
@@ -16,18 +16,25 @@ const BEGIN_US: u64 = standstill::BEGIN_S as u64 * 1_000_000;
 pub struct SimClock {
     trace: Trace,
     off_us: AtomicI64,
+    /// How far the monotonic clock is ahead of the simulated time.
+    leapt_us: AtomicU64,
 }
 
 impl SimClock {
     /// Returns a clock that shows the correct simulated time.
     #[must_use]
     pub fn new(trace: Trace) -> Arc<Self> {
-        Arc::new(Self { trace, off_us: AtomicI64::new(0) })
+        Arc::new(Self { trace, off_us: AtomicI64::new(0), leapt_us: AtomicU64::new(0) })
     }
 
     /// Makes the wall clock wrong by `off_us` microseconds. The monotonic clock is not affected.
     pub fn set_off_us(&self, off_us: i64) {
         self.off_us.store(off_us, Ordering::Relaxed);
+    }
+
+    /// Moves the monotonic clock ahead. No real clock does this; it is a deliberate bug (see `plants`).
+    pub fn leap(&self, us: u64) {
+        self.leapt_us.fetch_add(us, Ordering::Relaxed);
     }
 }
 
@@ -37,6 +44,6 @@ impl Clock for SimClock {
     }
 
     fn monotonic_us(&self) -> u64 {
-        self.trace.now_us()
+        self.trace.now_us() + self.leapt_us.load(Ordering::Relaxed)
     }
 }

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
 use crate::dice::Dice;
-use crate::plants::Plants;
+use crate::plants::{Plants, has_take};
 use crate::trace::Trace;
 
 /// The speed of a disk.
@@ -91,6 +91,13 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
+        if self.plants.uncarried_messages
+            && dir.to_string_lossy().contains("partition")
+            && let Ok(Some((covered, _))) = log.read_checkpoint()
+        {
+            log.purge(covered, Box::new(drop));
+            driver.turn();
+        }
         let pace = pace.clone();
         tokio::spawn(async move {
             loop {
@@ -115,7 +122,8 @@ impl SimDisk {
 
     fn file(&self, path: &Path, under: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let (disk, path) = (self.clone(), path.to_owned());
-        Arc::new(SimFile { disk, path, under, owes_sync: AtomicBool::new(false) })
+        let (owes_sync, has_take) = Default::default();
+        Arc::new(SimFile { disk, path, under, owes_sync, has_take })
     }
 }
 
@@ -168,6 +176,8 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     owes_sync: AtomicBool,
+    /// Whether a `take` was written since the last sync. It is noted only for the deliberate bug `early_take`.
+    has_take: AtomicBool,
 }
 
 impl SimFile {
@@ -180,10 +190,14 @@ impl SimFile {
         self.disk.plants.forgotten_vote && self.is("vote")
     }
 
-    /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync`).
+    /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync` or
+    /// `early_take`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
-        self.disk.plants.early_sync && (is_segment || self.is("committed"))
+        let Plants { early_sync, early_take, .. } = self.disk.plants;
+        let has_take = self.has_take.load(Ordering::Relaxed);
+        (is_segment && (early_sync || has_take))
+            || (self.is("committed") && (early_sync || early_take))
     }
 }
 
@@ -201,6 +215,10 @@ impl DiskFile for SimFile {
         self.disk.note("write", &self.path, [at, u64::from(digest)]);
         if self.owes_sync.swap(false, Ordering::Relaxed) {
             self.under.sync()?;
+            self.has_take.store(false, Ordering::Relaxed);
+        }
+        if self.disk.plants.early_take && parts.iter().any(|part| has_take(part)) {
+            self.has_take.store(true, Ordering::Relaxed);
         }
         self.under.write_at(parts, at)
     }

@@ -42,7 +42,7 @@ fn somebody(node: &Node) -> Access {
 }
 
 /// The number of partitions in a simulated cluster: the default of a cluster.
-const PARTITIONS: u32 = 2;
+pub const PARTITIONS: u32 = 2;
 
 /// Returns the options of the logs. Segments are small, so that even a short run creates many segments. Little
 /// space is preallocated, because the simulated disk copies this space at each crash.
@@ -65,6 +65,10 @@ const LIMITS: Limits =
 /// never delete a record, even if its clock is wrong.
 pub const KEEP_US: u64 = 24 * 3600 * 1_000_000;
 
+/// How long brokers keep records in a run with queues, in microseconds. Retention then reaches unfinished messages, and
+/// a broker that was away for a few seconds needs a snapshot.
+pub const KEEP_BRIEFLY_US: u64 = 1_000_000;
+
 /// How long a broker that failed to start waits before the next attempt, in microseconds.
 const RETRY_US: u64 = 2_000_000;
 
@@ -84,6 +88,8 @@ pub struct Site {
     /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
     /// power or damages a disk, because the records are then only guaranteed to survive `kill -9`.
     pub fsync: Fsync,
+    /// How long brokers keep records, in microseconds.
+    pub keep_us: u64,
 }
 
 /// The state of the broker on a machine that is on.
@@ -242,7 +248,7 @@ impl Host {
     }
 
     fn config(&self) -> StoreConfig {
-        let age_us = if self.site.plants.hasty_retention { 1_000_000 } else { KEEP_US };
+        let age_us = if self.site.plants.hasty_retention { 1_000_000 } else { self.site.keep_us };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from("/data"),

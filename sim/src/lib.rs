@@ -7,7 +7,7 @@
 //! ```text
 //! runner ── one process for each seed ──▶ world ─┬─ hosts ──── brokers, each with a runtime of its own
 //!                                                ├─ network    calls and streams between them
-//!                                                ├─ client     producers, consumers, readers, the audit
+//!                                                ├─ client     producers, consumers, readers, workers, the audit
 //!                                                ├─ nemesis    what goes wrong
 //!                                                └─ teller ──▶ oracle
 //! ```

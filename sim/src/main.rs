@@ -56,6 +56,10 @@ struct Args {
     #[arg(long)]
     alone: bool,
 
+    /// Add senders and workers of queues, and let retention delete records after a second
+    #[arg(long)]
+    queues: bool,
+
     /// With --seed: print all events of the run
     #[arg(long)]
     trace: bool,
@@ -79,7 +83,8 @@ struct Args {
 
 impl Args {
     const fn variant(&self) -> Variant {
-        Variant { plant: self.plant, syncs_later: self.syncs_later, alone: self.alone }
+        let Self { plant, syncs_later, alone, queues, .. } = *self;
+        Variant { plant, syncs_later, alone, queues }
     }
 }
 
@@ -134,7 +139,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let mut seeds = Vec::new();
     // The seeds in the regression file failed in the default kind of run: several brokers that sync before they
     // acknowledge. So these seeds are repeated only in the default kind of run.
-    if args.plant.is_none() && !args.syncs_later && !args.alone {
+    if args.plant.is_none() && !args.syncs_later && !args.alone && !args.queues {
         seeds.extend(regressions());
     }
     match &args.seeds {

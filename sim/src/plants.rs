@@ -9,6 +9,34 @@ use std::str::FromStr;
 
 use aklight_oracle::Rule;
 use aklight_store::transport::Kind;
+use bytes::Bytes;
+
+/// The beginning of the producer id with which a broker moves messages (`store/src/writer.rs`). A digit follows.
+const MOVER: &[u8] = b"$queue.";
+
+/// The beginning of the state records `take` and `take_new` (`queue/src/fact.rs`).
+const TAKE: &[u8] = b"{\"take";
+
+/// Whether these bytes of a log hold a `take`.
+#[must_use]
+pub fn has_take(bytes: &[u8]) -> bool {
+    bytes.windows(TAKE.len()).any(|window| window == TAKE)
+}
+
+/// Returns a batch for the leader of a partition in which moved messages have another producer. The letter `mark`
+/// replaces a digit of the producer's id. The batch begins with its checksum (`store/src/partition/passing.rs`).
+#[must_use]
+pub fn with_other_mover(batch: &Bytes, mark: u8) -> Bytes {
+    let mut bytes = batch.to_vec();
+    let Some((checksum, rest)) = bytes.split_first_chunk_mut::<4>() else { return batch.clone() };
+    for at in MOVER.len()..rest.len() {
+        if rest[..at].ends_with(MOVER) {
+            rest[at] = mark;
+        }
+    }
+    *checksum = crc32c::crc32c(rest).to_le_bytes();
+    bytes.into()
+}
 
 /// The deliberate bugs that a run includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,6 +60,18 @@ pub struct Plants {
     pub old_ends: bool,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
     pub hasty_retention: bool,
+    /// The disk postpones the sync of a write that holds a `take`, as with [`Self::early_sync`]. So a message leaves
+    /// the broker before its `take` is durable.
+    pub early_take: bool,
+    /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
+    /// timeouts of the previous leader end at once instead of starting again.
+    pub stale_timeouts: bool,
+    /// The network gives the dead letters that one broker passes to another a different producer each time. So their
+    /// sequences do not show that a move is repeated.
+    pub unnumbered_moves: bool,
+    /// A partition's log drops all entries that its checkpoint covers when it is opened. Unlike retention, it does not
+    /// carry the unfinished messages forward first.
+    pub uncarried_messages: bool,
 }
 
 impl Plants {
@@ -66,11 +106,19 @@ pub enum Plant {
     OldEnds,
     /// See [`Plants::hasty_retention`].
     HastyRetention,
+    /// See [`Plants::early_take`].
+    EarlyTake,
+    /// See [`Plants::stale_timeouts`].
+    StaleTimeouts,
+    /// See [`Plants::unnumbered_moves`].
+    UnnumberedMoves,
+    /// See [`Plants::uncarried_messages`].
+    UncarriedMessages,
 }
 
 impl Plant {
     /// All deliberate bugs.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 11] = [
         Self::EarlySync,
         Self::ForgottenVote,
         Self::RestoredBackup,
@@ -78,7 +126,20 @@ impl Plant {
         Self::ReplayedAnswers,
         Self::OldEnds,
         Self::HastyRetention,
+        Self::EarlyTake,
+        Self::StaleTimeouts,
+        Self::UnnumberedMoves,
+        Self::UncarriedMessages,
     ];
+
+    /// Whether the bug shows only in a run with queues.
+    #[must_use]
+    pub const fn needs_queues(self) -> bool {
+        matches!(
+            self,
+            Self::EarlyTake | Self::StaleTimeouts | Self::UnnumberedMoves | Self::UncarriedMessages
+        )
+    }
 
     /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
     /// violation of one of them.
@@ -92,6 +153,10 @@ impl Plant {
             Self::ReplayedAnswers => &[Rule::Positions],
             Self::OldEnds => &[Rule::Ends, Rule::Newest],
             Self::HastyRetention => &[Rule::Kept],
+            Self::EarlyTake => &[Rule::Attempts],
+            Self::StaleTimeouts => &[Rule::OneWorker],
+            Self::UnnumberedMoves => &[Rule::DeadOnce],
+            Self::UncarriedMessages => &[Rule::Worked],
         }
     }
 
@@ -104,6 +169,10 @@ impl Plant {
             Self::ReplayedAnswers => "replayed-answers",
             Self::OldEnds => "old-ends",
             Self::HastyRetention => "hasty-retention",
+            Self::EarlyTake => "early-take",
+            Self::StaleTimeouts => "stale-timeouts",
+            Self::UnnumberedMoves => "unnumbered-moves",
+            Self::UncarriedMessages => "uncarried-messages",
         }
     }
 }
@@ -136,6 +205,10 @@ impl From<Option<Plant>> for Plants {
             replayed_answers: is(Plant::ReplayedAnswers),
             old_ends: is(Plant::OldEnds),
             hasty_retention: is(Plant::HastyRetention),
+            early_take: is(Plant::EarlyTake),
+            stale_timeouts: is(Plant::StaleTimeouts),
+            unnumbered_moves: is(Plant::UnnumberedMoves),
+            uncarried_messages: is(Plant::UncarriedMessages),
         }
     }
 }

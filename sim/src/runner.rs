@@ -73,7 +73,7 @@ pub fn print(report: &Report) {
     }
     let (counts, troubles) = (&report.counts, &report.troubles);
     println!(
-        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} partitions={} stops={} disks={} damages={} clocks={} changes={} troubles={} elections={}",
+        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} partitions={} stops={} disks={} damages={} clocks={} changes={} troubles={} elections={} snapshots={} messages={} received={} finished={} dead={}",
         report.digest,
         report.simulated_us,
         counts.sent,
@@ -91,6 +91,11 @@ pub fn print(report: &Report) {
         report.changes,
         troubles.all,
         report.elections,
+        report.snapshots,
+        report.messages.sent,
+        report.messages.received,
+        report.messages.finished,
+        report.messages.dead,
     );
 }
 
@@ -126,11 +131,12 @@ pub fn run(batch: &Batch) -> Summary {
 }
 
 /// Returns the command-line arguments that make this program run a single seed.
-fn command(seed: u64, Variant { plant, syncs_later, alone }: Variant) -> Vec<String> {
+fn command(seed: u64, Variant { plant, syncs_later, alone, queues }: Variant) -> Vec<String> {
     let mut words = vec!["--seed".to_owned(), seed.to_string()];
     words.extend(plant.into_iter().flat_map(|plant| ["--plant".to_owned(), plant.to_string()]));
     words.extend(syncs_later.then(|| "--syncs-later".to_owned()));
     words.extend(alone.then(|| "--alone".to_owned()));
+    words.extend(queues.then(|| "--queues".to_owned()));
     words
 }
 

@@ -4,10 +4,11 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use aklight_oracle::{Counts, Event, Limits, Once, Oracle, Outcome, RecordId, Violation};
+use aklight_oracle::{
+    Counts, Event, Limits, Once, Oracle, Outcome, QueueCounts, QueueEvent, RecordId, Violation,
+};
 use parking_lot::Mutex;
 
-use crate::host::KEEP_US;
 use crate::trace::Trace;
 
 /// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. The
@@ -15,13 +16,12 @@ use crate::trace::Trace;
 /// answer, and pause before their next attempt. A replica may have to catch up.
 pub const SETTLE_US_MAX: u64 = 90_000_000;
 
-const LIMITS: Limits = Limits { settle_us_max: SETTLE_US_MAX, keep_us: KEEP_US };
-
 /// Reports the events of a run to the oracle. Clones share the history.
 #[derive(Clone)]
 pub struct Teller {
     inner: Arc<Mutex<Inner>>,
     trace: Trace,
+    limits: Limits,
 }
 
 struct Inner {
@@ -34,18 +34,19 @@ struct Inner {
 }
 
 impl Teller {
-    /// Returns a reporter with an empty history.
+    /// Returns a reporter with an empty history. Brokers must keep each record for `keep_us`.
     #[must_use]
-    pub fn new(trace: Trace) -> Self {
+    pub fn new(trace: Trace, keep_us: u64) -> Self {
+        let limits = Limits { settle_us_max: SETTLE_US_MAX, keep_us };
         let inner = Inner {
-            oracle: Oracle::new(LIMITS),
+            oracle: Oracle::new(limits),
             text: String::new(),
             records: 0,
             connections: 0,
             questions: 0,
             last_ack_us: 0,
         };
-        Self { inner: Arc::new(Mutex::new(inner)), trace }
+        Self { inner: Arc::new(Mutex::new(inner)), trace, limits }
     }
 
     /// Reports an event to the oracle, and records it in the trace.
@@ -79,6 +80,17 @@ impl Teller {
     /// Reports the result that a producer got for a record.
     pub fn answered(&self, record: RecordId, outcome: Outcome) {
         self.observe(&Event::Answered { record, outcome, at_us: self.trace.now_us() });
+    }
+
+    /// Reports an event of a sender or a worker.
+    pub fn queue(&self, event: QueueEvent) {
+        self.observe(&Event::Queue(event));
+    }
+
+    /// Returns how many messages of queues were sent, received and finished so far.
+    #[must_use]
+    pub fn queue_counts(&self) -> QueueCounts {
+        self.inner.lock().oracle.queue_counts()
     }
 
     /// Returns an id for a new connection.
@@ -122,7 +134,7 @@ impl Teller {
     /// violations that were left out of the list.
     #[must_use]
     pub fn finish(&self) -> (Vec<Violation>, u64) {
-        let unused = Oracle::new(LIMITS);
+        let unused = Oracle::new(self.limits);
         std::mem::replace(&mut self.inner.lock().oracle, unused).finish()
     }
 }

@@ -9,12 +9,14 @@
 //! form the cluster ─▶ faults under load ─▶ heal ─▶ drain ─▶ audit ─▶ the oracle's verdict
 //! ```
 
+mod queues;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
-use aklight_oracle::{Counts, Event};
+use aklight_oracle::{Counts, Event, QueueCounts};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
@@ -22,7 +24,7 @@ use tokio::time::{Duration, Instant};
 use crate::client::{self, Audit, Consumer, Kit, Producer, Progress, Stage};
 use crate::dice::Dice;
 use crate::gates::Gates;
-use crate::host::{Host, Site, peer};
+use crate::host::{Host, KEEP_BRIEFLY_US, KEEP_US, Site, peer};
 use crate::nemesis::{Nemesis, Troubles};
 use crate::network::{Link, Net};
 use crate::plants::{Plant, Plants};
@@ -46,6 +48,10 @@ const LOOK_US: u64 = 50_000;
 /// deliberate bug that restores an old backup.
 const BACKUP_US: u64 = 3_000_000;
 
+/// How far the monotonic clock of a new leader leaps, in microseconds, if the run includes that deliberate bug. It is
+/// more than any visibility timeout of a simulated worker.
+const LEAP_US: u64 = 10_000_000;
+
 /// The options with which a seed is run.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Variant {
@@ -55,6 +61,8 @@ pub struct Variant {
     pub syncs_later: bool,
     /// Whether the cluster begins with a single broker. More brokers may be added during the run.
     pub alone: bool,
+    /// Whether senders and workers use queues beside the other clients, and retention deletes records.
+    pub queues: bool,
 }
 
 /// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
@@ -72,6 +80,10 @@ pub struct Report {
     pub simulated_us: u64,
     /// How many records were sent by clients, acknowledged by brokers, and received by clients.
     pub counts: Counts,
+    /// How many messages of queues were sent, received and finished.
+    pub messages: QueueCounts,
+    /// The number of snapshots that leaders began to send.
+    pub snapshots: u64,
     /// The number of faults that occurred.
     pub troubles: Troubles,
     /// The number of successful changes to the cluster, such as adding a broker or moving a leader.
@@ -88,6 +100,7 @@ struct World {
     clients_began: Instant,
     teller: Teller,
     dice: Dice,
+    has_queues: bool,
     led: std::collections::BTreeSet<(u32, u64)>,
 }
 
@@ -100,7 +113,10 @@ pub fn run(seed: u64, variant: Variant, told: bool) -> std::io::Result<Report> {
     let plants = Plants::from(variant.plant);
     let fsync = if variant.syncs_later { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = Net::new(seed, trace.clone(), plants);
-    let site = Site { seed, trace: trace.clone(), net, gates: Gates::default(), plants, fsync };
+    let has_queues = variant.queues || variant.plant.is_some_and(Plant::needs_queues);
+    let keep_us = if has_queues { KEEP_BRIEFLY_US } else { KEEP_US };
+    let gates = Gates::default();
+    let site = Site { seed, trace: trace.clone(), net, gates, plants, fsync, keep_us };
     let mut dice = Dice::named(seed, "world");
     let several = if dice.once_in(3) { 5 } else { 3 };
     let brokers = if variant.alone { 1 } else { several };
@@ -110,13 +126,14 @@ pub fn run(seed: u64, variant: Variant, told: bool) -> std::io::Result<Report> {
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| Host::new(site.clone(), id, peers.clone())).collect();
     let mut world = World {
-        teller: Teller::new(trace),
+        teller: Teller::new(trace, keep_us),
         nemesis: Nemesis::new(seed, brokers, plants),
         site,
         hosts,
         clients,
         clients_began,
         dice,
+        has_queues,
         led: std::collections::BTreeSet::new(),
     };
     world.live(brokers)
@@ -140,6 +157,9 @@ impl World {
         }
         let (stage, _) = watch::channel(Stage::Load);
         let progress = Arc::new(Progress::default());
+        if self.has_queues && !self.start_queues(&stage, &progress)? {
+            return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
+        }
         self.start_clients(&stage, &progress);
         let until_us = self.now_us() + self.dice.between(8_000_000, 30_000_000);
         while self.now_us() < until_us {
@@ -159,6 +179,11 @@ impl World {
             self.tick()?;
         }
         stage.send_replace(Stage::Drain);
+        let mut extra = Vec::new();
+        if self.has_queues {
+            extra.extend(self.empty_queues()?);
+            stage.send_replace(Stage::Audit);
+        }
         let audit = Audit::default();
         let kit = self.kit("auditor", &stage, &progress);
         let ids = self.hosts.iter().map(|host| host.id).collect();
@@ -166,7 +191,6 @@ impl World {
         while !auditing.is_finished() && self.now_us() < healed_us + SETTLE_US_MAX {
             self.tick()?;
         }
-        let mut extra = Vec::new();
         if !auditing.is_finished() {
             extra.push(format!(
                 "the cluster did not settle; the simulation still waits for: {}",
@@ -215,6 +239,9 @@ impl World {
                         "broker {} leads group {} in term {}",
                         host.id, group.group, group.term
                     ));
+                    if self.site.plants.stale_timeouts && group.group > 0 {
+                        host.clock().leap(LEAP_US);
+                    }
                 }
                 let (term, broker) = (Term(group.term), BrokerId(host.id));
                 self.teller.observe(&Event::Led { group: group.group, term, broker });
@@ -229,6 +256,7 @@ impl World {
             teller: self.teller.clone(),
             stage: stage.subscribe(),
             progress: progress.clone(),
+            has_queues: self.has_queues,
         }
     }
 
@@ -250,7 +278,7 @@ impl World {
     }
 
     fn report(&self, extra: Vec<String>) -> Report {
-        let counts = self.teller.counts();
+        let (counts, messages) = (self.teller.counts(), self.teller.queue_counts());
         let (violations, left_out) = self.teller.finish();
         let mut texts: Vec<_> = violations.iter().map(ToString::to_string).collect();
         if left_out > 0 {
@@ -267,6 +295,8 @@ impl World {
             digest: self.site.trace.digest(),
             simulated_us: self.now_us(),
             counts,
+            messages,
+            snapshots: self.site.net.carried().snapshots,
             troubles: self.nemesis.troubles,
             changes: self.nemesis.changes.done,
             elections: self.led.len() as u64,

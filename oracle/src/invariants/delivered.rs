@@ -24,11 +24,9 @@ struct Consumer {
 
 impl Consumer {
     fn wants(&self, history: &History, record: crate::RecordId) -> bool {
-        match (&self.topics, history.record(record)) {
-            (None, _) => true,
-            (Some(topics), Some(sent)) => topics.contains(&sent.topic),
-            (Some(_), None) => false,
-        }
+        // A foreign record is never due. Its topic may begin with `$`, and `#` does not match such a topic.
+        let Some(sent) = history.record(record) else { return false };
+        self.topics.as_ref().is_none_or(|topics| topics.contains(&sent.topic))
     }
 }
 

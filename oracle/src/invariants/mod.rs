@@ -12,6 +12,7 @@ mod leaders;
 mod newest;
 mod once;
 mod positions;
+mod queues;
 mod replicas;
 mod settles;
 mod unchanging;
@@ -33,7 +34,7 @@ pub(crate) trait Invariant: Send {
 
 /// Returns one checker for each guarantee that the cluster must keep.
 pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
-    vec![
+    let mut all: Vec<Box<dyn Invariant>> = vec![
         Box::new(durable::Durable),
         Box::new(unchanging::Unchanging),
         Box::new(dense::Dense::default()),
@@ -48,7 +49,9 @@ pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
         Box::new(kept::Kept::new(limits)),
         Box::new(settles::Settles::new(limits)),
         Box::new(replicas::Replicas::default()),
-    ]
+    ];
+    all.extend(queues::all());
+    all
 }
 
 #[cfg(test)]

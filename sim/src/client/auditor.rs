@@ -29,7 +29,7 @@ pub async fn audit(mut kit: Kit, brokers: Vec<u64>, waits_for: Audit) {
         say(
             &waits_for,
             format!(
-                "{} producers",
+                "{} producers, senders or workers",
                 kit.progress.producing.load(std::sync::atomic::Ordering::Relaxed)
             ),
         );
@@ -41,26 +41,13 @@ pub async fn audit(mut kit: Kit, brokers: Vec<u64>, waits_for: Audit) {
             kit.pause_ms(100, 300).await;
         }
     }
-    let ends = loop {
-        match same_ends(&mut kit, &brokers).await {
-            Ok(ends) => break ends,
+    let (ends, copies) = loop {
+        match read_all(&mut kit, &brokers).await {
+            Ok(all) => break all,
             Err(why) => say(&waits_for, why),
         }
         kit.pause_ms(100, 300).await;
     };
-    let mut copies = Copies::new();
-    for broker in &brokers {
-        for (partition, start, end) in &ends {
-            say(&waits_for, format!("partition {partition} of broker {broker} up to {end}"));
-            let copy = loop {
-                if let Some(copy) = copy(&mut kit, *broker, *partition, (*start, *end)).await {
-                    break copy;
-                }
-                kit.pause_ms(100, 300).await;
-            };
-            copies.insert((*broker, *partition), copy);
-        }
-    }
     while let Some(behind) = behind(&kit, &copies) {
         say(&waits_for, behind);
         kit.pause_ms(100, 100).await;
@@ -121,6 +108,20 @@ async fn same_ends(kit: &mut Kit, brokers: &[u64]) -> Result<Ends, String> {
     first.ok_or_else(|| "any broker".to_owned())
 }
 
+/// Reads all replicas. Fails if they do not end at the same offsets, or if retention deletes records in the meantime.
+async fn read_all(kit: &mut Kit, brokers: &[u64]) -> Result<(Ends, Copies), String> {
+    let ends = same_ends(kit, brokers).await?;
+    let mut copies = Copies::new();
+    for broker in brokers {
+        for (partition, start, end) in &ends {
+            let copy = copy(kit, *broker, *partition, (*start, *end)).await;
+            let failed = || format!("partition {partition} of broker {broker} up to {end}");
+            copies.insert((*broker, *partition), copy.ok_or_else(failed)?);
+        }
+    }
+    Ok((ends, copies))
+}
+
 /// Reads all records of one replica.
 async fn copy(
     kit: &mut Kit,
@@ -129,11 +130,20 @@ async fn copy(
     (start, end): (Offset, Offset),
 ) -> Option<Vec<Seen>> {
     let mut connection = Connection::to(kit, broker)?;
-    let (mut all, mut next) = (Vec::new(), start);
-    while next < end {
-        let fetched = connection.fetch(partition, next, FETCH_RECORDS, 100).await.ok()??;
-        next = fetched.next.filter(|further| *further > next)?;
-        all.extend(fetched.seen);
+    let mut all = Vec::new();
+    // The pattern `#` does not match the topics of queues.
+    for pattern in ["#"].into_iter().chain(kit.has_queues.then_some("$queue/#")) {
+        let mut next = start;
+        while next < end {
+            let fetched = connection.fetch(pattern, partition, next, FETCH_RECORDS, 100).await;
+            let fetched = fetched.ok()??;
+            next = fetched.next.filter(|further| *further > next)?;
+            all.extend(fetched.seen);
+        }
+    }
+    // Only a run with queues needs this. In other runs, the oracle sees the order in which the broker sent the records.
+    if kit.has_queues {
+        all.sort_by_key(|seen| seen.offset);
     }
     Some(all)
 }
@@ -143,7 +153,9 @@ fn behind(kit: &Kit, copies: &Copies) -> Option<String> {
     for (consumer, state) in kit.progress.delivered.lock().iter() {
         for ((_, partition), records) in copies {
             let wanted = |seen: &&Seen| {
-                state.topics.as_ref().is_none_or(|topics| topics.contains(&seen.topic))
+                let topics = state.topics.as_ref();
+                !seen.record.is_foreign()
+                    && topics.is_none_or(|topics| topics.contains(&seen.topic))
             };
             let Some(last) = records.iter().rev().find(wanted) else { continue };
             let begin = state.begins.get(partition).copied().unwrap_or_default();

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::wire::{Command, Line, LineCutter, Reply};
 use aklight_common::{BrokerId, Offset, PartitionId};
 use aklight_oracle::{Event, RecordId, Seen};
@@ -110,9 +111,15 @@ impl Connection {
     }
 }
 
-/// Returns the record in a MESSAGE line, or `None` for other lines.
+/// Returns the record in a MESSAGE line, or `None` for other lines. The records of queues are foreign records for the
+/// oracle, because brokers write most of them.
 pub fn seen(reply: &Reply<'_>) -> Option<Seen> {
     let Reply::Message { topic, offset, partition, key, payload, .. } = reply else { return None };
+    if topic.starts_with(TOPIC_PREFIX) {
+        let digest = [topic.as_bytes(), key, payload].into_iter().fold(0, crc32c::crc32c_append);
+        let (record, key, topic) = (RecordId::foreign(digest.into()), u32::MAX, u16::MAX);
+        return Some(Seen { partition: *partition, offset: *offset, record, key, topic });
+    }
     let key = if key.is_empty() { 0 } else { number_in(key, "k", u32::MAX) };
     let record = RecordId(number_in(payload, "", u64::MAX >> 1));
     let topic = number_in(topic.as_bytes(), "t/", u16::MAX);
@@ -150,14 +157,14 @@ impl Connection {
     /// Fetches records from one partition. Returns `None` if the broker refuses.
     pub async fn fetch(
         &mut self,
+        pattern: &str,
         partition: PartitionId,
         offset: Offset,
         max: u64,
         wait_ms: u64,
     ) -> Result<Option<Fetched>, Lost> {
         let partition_asked = Some(partition);
-        let fetch =
-            Command::Fetch { pattern: "#", offset, partition: partition_asked, max, wait_ms };
+        let fetch = Command::Fetch { pattern, offset, partition: partition_asked, max, wait_ms };
         self.send(&[fetch]).await?;
         let mut fetched = Fetched::default();
         loop {
@@ -184,7 +191,7 @@ impl Connection {
         wait_ms: u64,
     ) -> Result<Option<Fetched>, Lost> {
         let asked = Asked::now(kit);
-        let fetched = self.fetch(partition, offset, max, wait_ms).await?;
+        let fetched = self.fetch("#", partition, offset, max, wait_ms).await?;
         if let Some(Fetched { seen, next: Some(next) }) = &fetched
             && (seen.len() as u64) < max
             && asked.is_answered_soon(kit)
@@ -209,7 +216,8 @@ impl Connection {
         for seen in &newest {
             kit.teller.observe(&Event::Read(*seen));
         }
-        if asked.is_answered_soon(kit) {
+        // A topic has no newest record when retention has deleted all of its records.
+        if asked.is_answered_soon(kit) && !kit.has_queues {
             let question = asked.question;
             kit.teller.observe(&Event::NewestSeen { question, newest });
         }

@@ -8,7 +8,10 @@ mod auditor;
 mod connection;
 mod consumer;
 mod producer;
+mod queues;
 mod reader;
+mod sender;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +24,10 @@ use tokio::sync::watch;
 pub use auditor::{Audit, audit};
 pub use consumer::{Consumer, consume};
 pub use producer::{Producer, produce};
+pub use queues::{QUEUES, Queue, create};
 pub use reader::read;
+pub use sender::send;
+pub use worker::{Worker, work};
 
 use crate::dice::Dice;
 use crate::gates::Gates;
@@ -41,6 +47,8 @@ pub enum Stage {
     Load,
     /// Producers send no new records. They only resend records whose result is still unknown.
     Drain,
+    /// The queues are empty, and workers end.
+    Audit,
 }
 
 /// The parts of the simulation that a client uses.
@@ -56,12 +64,14 @@ pub struct Kit {
     pub stage: watch::Receiver<Stage>,
     /// The progress of all clients.
     pub progress: Arc<Progress>,
+    /// Whether the run has queues. Retention then deletes records after a few seconds.
+    pub has_queues: bool,
 }
 
 /// The progress of the clients, which decides when a simulation can end.
 #[derive(Default)]
 pub struct Progress {
-    /// The number of producers that may still send or repeat records.
+    /// The number of producers, senders and workers that may still cause a record to be written.
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, Delivered>>,
@@ -79,7 +89,7 @@ pub struct Delivered {
 }
 
 impl Progress {
-    /// Whether all producers have ended.
+    /// Whether all producers, senders and workers have ended.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.producing.load(Ordering::Relaxed) == 0

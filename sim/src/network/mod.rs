@@ -72,6 +72,8 @@ pub struct Carried {
     pub doubled: u64,
     /// The number of streams that broke.
     pub broken: u64,
+    /// The number of streams that were opened to send a snapshot.
+    pub snapshots: u64,
 }
 
 pub(crate) struct Inner {

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::pipe::{Item, Pipe};
 use super::{Delivery, Inner, Net, note};
+use crate::plants::with_other_mover;
 use crate::trace::Trace;
 
 /// The maximum number of unread messages in each direction of a stream, including the messages in transit.
@@ -162,7 +163,8 @@ impl Net {
 async fn pump(net: Net, id: u64, mut messages: BoxStream<'static, Envelope>) {
     let window = Arc::new(Semaphore::new(WINDOW));
     while let Ok(permit) = window.clone().acquire_owned().await {
-        let Some(message) = messages.next().await else { break };
+        let Some(mut message) = messages.next().await else { break };
+        net.inner.lock().rename_mover(&mut message);
         let now_us = net.trace.now_us();
         if !net.inner.lock().send_there(id, Item::Data(message, permit), now_us) {
             return;
@@ -204,6 +206,14 @@ impl Inner {
         };
         self.streams.open.insert(id, stream);
         id
+    }
+
+    /// Changes the producer of the moved messages in a batch, if the run includes that deliberate bug.
+    fn rename_mover(&mut self, message: &mut Envelope) {
+        if self.plants.unnumbered_moves && message.kind == Kind::Produce as u32 {
+            let mark = b'a' + u8::try_from(self.dice.below(26)).unwrap_or(0);
+            message.body = with_other_mover(&message.body, mark);
+        }
     }
 
     fn send_there(&mut self, id: u64, item: Item<Envelope>, now_us: u64) -> bool {
@@ -326,6 +336,7 @@ impl Inner {
             return None;
         }
         trace.note("open", &[stream.from, stream.to, stream.kind as u64]);
+        self.carried.snapshots += u64::from(stream.kind == Kind::Snapshot);
         let _ = connecting.send(Ok(()));
         let messages = stream.messages.take()?;
         Some(Delivery::Stream(Opened { id, to: stream.to, messages: received(messages) }))

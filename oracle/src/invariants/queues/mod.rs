@@ -1,0 +1,30 @@
+//! The guarantees of work queues, one per file.
+//!
+//! Most of them are checked after the last event. Whether a worker still held a message at some time depends on whether
+//! its connection was open, and only a later answer on that connection shows this.
+
+mod attempts;
+mod dead_once;
+mod finished;
+mod genuine;
+mod group_order;
+mod one_worker;
+mod worked;
+
+use super::Invariant;
+
+/// Returns one checker for each guarantee of queues.
+pub(super) fn all() -> [Box<dyn Invariant>; 7] {
+    [
+        Box::new(worked::Worked),
+        Box::new(genuine::Genuine),
+        Box::new(finished::Finished),
+        Box::new(one_worker::OneWorker),
+        Box::new(group_order::GroupOrder),
+        Box::new(attempts::Attempts),
+        Box::new(dead_once::DeadOnce),
+    ]
+}
+
+#[cfg(test)]
+mod story;

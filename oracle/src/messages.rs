@@ -1,0 +1,184 @@
+//! The history of each message of the work queues: how it was sent, and each time that a worker received it.
+//!
+//! A worker does not know when the broker handed a message out. It knows only that this happened between its request
+//! and the answer. The checks therefore compare these two times, and never the order of the events: a paused broker can
+//! deliver the first attempt of a message after another broker has delivered the second.
+
+use std::collections::BTreeMap;
+
+use crate::{QueueEvent, Task};
+
+/// Brokers count timeouts in whole milliseconds, so a timeout may be shorter by this much.
+const ROUNDING_US: u64 = 1000;
+
+/// The numbers of messages in a history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct QueueCounts {
+    /// Messages sent, repeats not counted.
+    pub sent: u64,
+    /// Messages for which a DONE was confirmed, in their own queue or as a dead letter.
+    pub finished: u64,
+    /// Messages that were received as a dead letter.
+    pub dead: u64,
+    /// The number of times that a worker received a message.
+    pub received: u64,
+}
+
+/// One delivery of a message to a worker.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Delivery {
+    pub task: Task,
+    connection: u32,
+    hold_us: u64,
+    /// When the worker sent its RECEIVE.
+    pub asked_us: u64,
+    /// When the message arrived.
+    pub at_us: u64,
+    /// When the worker sent its RECEIVE, or its last HOLD that was confirmed.
+    extended_us: u64,
+    returning_us: Option<u64>,
+    /// When the worker first sent a DONE.
+    pub finishing_us: Option<u64>,
+    /// When a DONE was first confirmed.
+    pub finished_us: Option<u64>,
+}
+
+impl Delivery {
+    /// Whether this delivery is a later stage of its message than `other`. A dead letter comes after all attempts in
+    /// the original queue. Two copies of a message in one queue cannot be compared.
+    pub fn follows(&self, other: &Self) -> bool {
+        let (this, other) = (self.task, other.task);
+        (this.is_dead && !other.is_dead) || (self.is_in(other) && this.attempt > other.attempt)
+    }
+
+    /// Whether this is a delivery of the same stored message as `task`, in whichever attempt.
+    pub fn is_in(&self, task: Task) -> bool {
+        (self.task.is_dead, self.task.id) == (task.is_dead, task.id)
+    }
+}
+
+/// A message that was sent.
+#[derive(Debug, Clone)]
+pub(crate) struct Message {
+    pub queue: u16,
+    pub group: u32,
+    pub attempts_max: u32,
+    /// The id with which the message was first acknowledged.
+    pub id: Option<u64>,
+    /// The deliveries, in the order in which they were reported.
+    pub deliveries: Vec<Delivery>,
+}
+
+impl Message {
+    /// Whether a DONE was confirmed for the message or for its dead letter.
+    pub fn is_finished(&self) -> bool {
+        self.deliveries.iter().any(|delivery| delivery.finished_us.is_some())
+    }
+
+    /// Whether the message was received as a dead letter.
+    pub fn is_dead(&self) -> bool {
+        self.deliveries.iter().any(|delivery| delivery.task.is_dead)
+    }
+
+    /// Returns the deliveries from the queue to which the message was sent.
+    pub fn alive(&self) -> impl Iterator<Item = &Delivery> {
+        self.deliveries.iter().filter(|delivery| !delivery.task.is_dead)
+    }
+
+    /// Returns all pairs of deliveries, in both orders.
+    pub fn pairs(&self) -> impl Iterator<Item = (&Delivery, &Delivery)> {
+        let all = &self.deliveries;
+        all.iter().flat_map(move |one| all.iter().map(move |other| (one, other)))
+    }
+}
+
+/// All messages that were sent so far.
+#[derive(Debug, Default)]
+pub(crate) struct Messages {
+    all: Vec<Message>,
+    /// For each connection, the latest time at which it is known to have been open.
+    open_us: BTreeMap<u32, u64>,
+    pub counts: QueueCounts,
+}
+
+impl Messages {
+    /// Returns the message with this number, if it was sent.
+    pub fn get(&self, message: u64) -> Option<&Message> {
+        self.all.get(usize::try_from(message).ok()?)
+    }
+
+    /// Returns all messages with their numbers.
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &Message)> {
+        (0..).zip(&self.all)
+    }
+
+    /// Returns the time until which the worker certainly held the message: its timeout had not passed, it had not
+    /// returned the message, and its connection was open.
+    pub fn held_until_us(&self, delivery: &Delivery) -> u64 {
+        let timeout_us = (delivery.extended_us + delivery.hold_us).saturating_sub(ROUNDING_US);
+        let open_us = self.open_us.get(&delivery.connection).copied().unwrap_or(0);
+        timeout_us.min(open_us).min(delivery.returning_us.unwrap_or(u64::MAX))
+    }
+
+    pub fn note(&mut self, event: QueueEvent) {
+        match event {
+            QueueEvent::Sent { message, queue, group, attempts_max } => {
+                debug_assert_eq!(message, self.counts.sent, "messages are numbered without gaps");
+                self.counts.sent += 1;
+                self.all.push(Message { queue, group, attempts_max, id: None, deliveries: vec![] });
+            }
+            QueueEvent::Accepted { message, id } => {
+                if let Some(message) = self.get_mut(message) {
+                    message.id.get_or_insert(id);
+                }
+            }
+            QueueEvent::Received { task, connection, asked_us, hold_us, at_us } => {
+                self.note_delivery(Delivery {
+                    task,
+                    connection,
+                    hold_us,
+                    asked_us,
+                    at_us,
+                    extended_us: asked_us,
+                    returning_us: None,
+                    finishing_us: None,
+                    finished_us: None,
+                });
+            }
+            QueueEvent::Open { connection, asked_us } => {
+                self.open_us.insert(connection, asked_us);
+            }
+            QueueEvent::Extended { task, asked_us } => {
+                self.change(task, |delivery| delivery.extended_us = asked_us);
+            }
+            QueueEvent::Returning { task, at_us } => {
+                self.change(task, |delivery| _ = delivery.returning_us.get_or_insert(at_us));
+            }
+            QueueEvent::Finishing { task, at_us } => {
+                self.change(task, |delivery| _ = delivery.finishing_us.get_or_insert(at_us));
+            }
+            QueueEvent::Finished { task, at_us } => {
+                let is_first = self.get(task.message).is_some_and(|message| !message.is_finished());
+                self.counts.finished += u64::from(is_first);
+                self.change(task, |delivery| _ = delivery.finished_us.get_or_insert(at_us));
+            }
+        }
+    }
+
+    fn note_delivery(&mut self, delivery: Delivery) {
+        self.counts.received += 1;
+        let Some(message) = self.get_mut(delivery.task.message) else { return };
+        let dies = delivery.task.is_dead && !message.is_dead();
+        message.deliveries.push(delivery);
+        self.counts.dead += u64::from(dies);
+    }
+
+    fn get_mut(&mut self, message: u64) -> Option<&mut Message> {
+        self.all.get_mut(usize::try_from(message).ok()?)
+    }
+
+    fn change(&mut self, task: Task, change: impl FnMut(&mut Delivery)) {
+        let all = self.get_mut(task.message).into_iter().flat_map(|sent| &mut sent.deliveries);
+        all.filter(|delivery| delivery.task == task).for_each(change);
+    }
+}

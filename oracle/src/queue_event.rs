@@ -1,0 +1,107 @@
+//! The events that a test harness reports about work queues: what senders and workers do and see.
+//!
+//! A message is identified by the number that its sender wrote into its payload. Messages are numbered from 0 without
+//! gaps, separately from records. Times are in microseconds of the test harness's own monotonic clock.
+//!
+//! The harness must follow three rules. A sender repeats a message with PRODUCE_ONCE until it is acknowledged. A worker
+//! repeats a DONE until it is answered. A HOLD asks for the same timeout as the RECEIVE did, because a request may be
+//! carried out late, and a shorter timeout could then replace a longer one.
+
+use std::fmt;
+
+/// A message as a worker received it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Task {
+    /// The number of the message, taken from its payload.
+    pub message: u64,
+    /// The number that the test harness gave to the queue. A dead-letter queue has the number of its source.
+    pub queue: u16,
+    /// Whether the message came from the dead-letter queue.
+    pub is_dead: bool,
+    /// The number of the message's group, or 0 if it has none.
+    pub group: u32,
+    /// The id in the receipt.
+    pub id: u64,
+    /// The attempt in the receipt.
+    pub attempt: u32,
+}
+
+impl fmt::Display for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { message, queue, id, attempt, .. } = self;
+        let what = if self.is_dead { "dead letter" } else { "message" };
+        write!(f, "{what} {message} of queue {queue} (receipt {id}.{attempt})")
+    }
+}
+
+/// An event of a sender or a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueEvent {
+    /// A sender sends a message for the first time.
+    Sent {
+        /// The number of the message.
+        message: u64,
+        /// The number of the queue.
+        queue: u16,
+        /// The number of the group, or 0 for none.
+        group: u32,
+        /// The number of attempts after which the queue makes a message a dead letter.
+        attempts_max: u32,
+    },
+    /// A sender got the acknowledgement for a message.
+    Accepted {
+        /// The number of the message.
+        message: u64,
+        /// The offset in the acknowledgement, which is the message's id.
+        id: u64,
+    },
+    /// A worker received a message.
+    Received {
+        /// The message.
+        task: Task,
+        /// The id of the worker's connection.
+        connection: u32,
+        /// When the worker sent its RECEIVE. The visibility timeout began after this time.
+        asked_us: u64,
+        /// The length of the visibility timeout.
+        hold_us: u64,
+        /// When the message arrived.
+        at_us: u64,
+    },
+    /// A worker got an answer, so its connection was still open when it sent the request. A broker returns the messages
+    /// of a connection that has ended, and the worker may learn of the end much later.
+    Open {
+        /// The id of the connection.
+        connection: u32,
+        /// When the worker sent the request.
+        asked_us: u64,
+    },
+    /// A worker got an OK for a HOLD.
+    Extended {
+        /// The message.
+        task: Task,
+        /// When the worker sent the HOLD.
+        asked_us: u64,
+    },
+    /// A worker is about to send a RETURN.
+    Returning {
+        /// The message.
+        task: Task,
+        /// The time of the event.
+        at_us: u64,
+    },
+    /// A worker is about to send a DONE.
+    Finishing {
+        /// The message.
+        task: Task,
+        /// The time of the event.
+        at_us: u64,
+    },
+    /// A worker got an OK for a DONE.
+    Finished {
+        /// The message.
+        task: Task,
+        /// The time of the event.
+        at_us: u64,
+    },
+}

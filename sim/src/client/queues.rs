@@ -1,0 +1,56 @@
+//! The queues of a simulation, and the messages in them.
+//!
+//! There is a queue in each partition. The dead letters of `jobs` stay in their partition, and those of `mail` move to
+//! the other one, which often has another leader. A message's payload is its number, and its group is `k1`, `k2` and so
+//! on.
+
+use aklight_common::queue::{QueueName, Settings};
+use aklight_store::{Access, StoreError};
+
+/// A queue of the simulation, with its queue for dead letters.
+#[derive(Debug, Clone, Copy)]
+pub struct Queue {
+    /// The number by which the oracle knows the queue.
+    pub number: u16,
+    /// The name.
+    pub name: &'static str,
+    /// The name of the queue that gets the dead letters.
+    pub dead: &'static str,
+    /// The number of attempts after which a message becomes a dead letter.
+    pub attempts: u32,
+}
+
+/// A queue with the default settings, which its first message creates.
+const JOBS: Queue = Queue { number: 0, name: "jobs", dead: "jobs.dead", attempts: 5 };
+
+/// A queue that is created with settings. It allows few attempts, so that many messages move.
+const MAIL: Queue = Queue { number: 1, name: "mail", dead: "bounced", attempts: 2 };
+
+/// All queues.
+pub const QUEUES: [Queue; 2] = [JOBS, MAIL];
+
+/// Creates the queues that do not have the default settings.
+///
+/// # Errors
+/// When the cluster cannot store the settings at the moment. The call can be repeated.
+pub async fn create(access: &Access) -> Result<(), StoreError> {
+    let named = |name: &str| name.parse::<QueueName>().expect("the names above are valid");
+    let (attempts, dead) = (Some(MAIL.attempts), Some(named(MAIL.dead)));
+    let limited = Settings { attempts, dead, ..Settings::default() };
+    let unlimited = Settings { attempts: None, ..Settings::default() };
+    access.queue(named(MAIL.dead)).create(unlimited).await?;
+    access.queue(named(MAIL.name)).create(limited).await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::PARTITIONS;
+
+    #[test]
+    fn dead_letters_move_within_a_partition_and_between_partitions() {
+        let homes = [JOBS.name, JOBS.dead, MAIL.name, MAIL.dead];
+        assert_eq!(homes.map(|name| QueueName::partition_of(name, PARTITIONS).0), [1, 1, 0, 1]);
+    }
+}
