@@ -155,6 +155,12 @@ fn unfinished_long_lines_make_room_for_others() {
         halves.iter_mut().any(|half| half.write_all(b"x").is_err())
     });
     assert!(broker.connect().ask(&half).starts_with("ACK|t|"));
+    drop(halves);
+    // These limits allow a line whose record does not fit into a batch.
+    let mut nc = broker.connect();
+    let answer = nc.ask(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
+    assert!(answer.contains("a record has at most"), "{answer}");
+    assert!(nc.ask(&half).starts_with("ACK|t|"));
 }
 
 /// Expensive subscriptions must not delay other clients. In this test, each topic must be compared

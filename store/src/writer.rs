@@ -24,6 +24,9 @@ use crate::store::{Store, permits};
 /// the partitions' own timeout, so that the caller gets the partition's more precise error message.
 pub const SETTLED_WAIT: Duration = PRODUCE_WAIT.saturating_add(Duration::from_secs(1));
 
+/// The maximum size of a record. The rest of a batch is for the records that are stored together with it.
+const RECORD_BYTES_MAX: usize = aklight_log::BODY_BYTES_MAX - (4 << 20);
+
 /// The beginning of the producer ids with which brokers move messages between queues.
 pub const MOVER_PREFIX: &str = "$queue.";
 
@@ -216,8 +219,8 @@ impl Writer {
         if self.last_us.is_none() || !self.rights.is_unlimited() || record.topic.starts_with('$') {
             self.check_rights(record)?;
         }
-        if !record.extras.is_none() {
-            check_headers_allowed(&self.store)?;
+        if !record.extras.is_none() || record.key.len() + record.payload.len() > RECORD_BYTES_MAX {
+            check_unusual(&self.store, record)?;
         }
         let share = self.expected_bytes / self.batches.len();
         let batch = &mut self.batches[partition.0 as usize];
@@ -344,11 +347,14 @@ fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
     if fits { Ok(()) } else { Err(too_long()) }
 }
 
-/// Refuses records with headers while a broker of the cluster may be too old to read them. Such a record would stop
-/// the partition on that broker.
+/// Refuses a record that is too large for a batch, and a record with headers while a broker of the cluster may be too
+/// old to read it. Either would stop the partition.
 #[cold]
-fn check_headers_allowed(store: &Store) -> Result<(), StoreError> {
-    if store.sessions.metadata().level() >= LEVEL_HEADERS {
+fn check_unusual(store: &Store, record: &Record<'_>) -> Result<(), StoreError> {
+    if size(record) as usize > RECORD_BYTES_MAX {
+        return Err(StoreError::Invalid(format!("a record has at most {RECORD_BYTES_MAX} bytes")));
+    }
+    if record.extras.is_none() || store.sessions.metadata().level() >= LEVEL_HEADERS {
         return Ok(());
     }
     Err(StoreError::Unavailable("the cluster does not allow headers yet: try again".to_owned()))
