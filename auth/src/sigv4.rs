@@ -28,6 +28,8 @@ const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
+const TARGET: &str = "x-amz-target";
+
 /// An HTTP request, as it was received.
 pub struct SignedRequest<'a> {
     /// The method.
@@ -82,6 +84,10 @@ impl Signature {
             || names.split(';').all(|name| name != "host")
         {
             return Err(Denial::unauthorized("SignedHeaders must be sorted, and include host"));
+        }
+        // This header names the action of an SQS request. Unsigned, it could be changed in a captured request.
+        if !request.header(TARGET).is_empty() && names.split(';').all(|name| name != TARGET) {
+            return Err(Denial::unauthorized("SignedHeaders must include x-amz-target"));
         }
         let headers: String =
             names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();

@@ -20,7 +20,7 @@ use aklight_common::Pattern;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tokio::time::timeout;
@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use super::credential::{self, Authorization};
 use super::limited::{Lease, Turn};
 use super::problem::Problem;
-use super::{Shared, body};
+use super::{Shared, body, guard};
 
 /// How long the broker waits for the body of a refused request, in order to discard it. If a socket is closed with
 /// unread bytes, the client may get a reset instead of the reason.
@@ -95,7 +95,11 @@ impl Entrance {
         head: &mut Parts,
         content: &mut Body,
     ) -> Result<(), Problem> {
-        self.shared.guard.judge(&head.headers).inspect_err(|_| {
+        let takes_forms = self.action.starts_with("POST /messages/");
+        let judged = self.shared.guard.judge(&head.headers);
+        let judged = judged
+            .and_then(|()| if takes_forms { guard::judge_form(&head.headers) } else { Ok(()) });
+        judged.inspect_err(|_| {
             let text = "the request comes from another site's page, or names an unknown host";
             self.shared.gate.refuse(
                 lease.from(),
@@ -112,6 +116,11 @@ impl Entrance {
         turns.seat(self.turn, lease)?;
         lease.admit(&caller, &self.shared.known)?;
         caller.request(turns.read_body(self.turn, lease, content).await?.len() as u64)?;
+        if head.method == Method::GET {
+            // A GET may wait for minutes, and must not keep the place of a body that nobody reads.
+            *content = Body::empty();
+            lease.release_body();
+        }
         head.extensions.insert(caller);
         Ok(())
     }

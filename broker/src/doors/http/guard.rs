@@ -120,6 +120,25 @@ impl Guard {
     }
 }
 
+/// Checks a request to a route that accepts any type of content. [`Guard::judge`] must have accepted the request.
+///
+/// That check accepts every port of a name in `--http-hosts`, because a proxy may hide the port. A page that is not
+/// surely the broker's own must therefore send JSON, which a page of another program cannot do without a preflight
+/// request.
+pub(super) fn judge_form(headers: &HeaderMap) -> Result<(), Problem> {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let from = text("origin").and_then(|origin| Some(origin.split_once("://")?.1));
+    let is_own = from
+        .is_none_or(|from| text("host").is_some_and(|host| host.eq_ignore_ascii_case(from)))
+        || text("sec-fetch-site").is_some();
+    if is_own || text("content-type").is_some_and(|kind| kind.starts_with("application/json")) {
+        return Ok(());
+    }
+    Err(Problem::forbidden(
+        "refused: a page must send Content-Type: application/json to this address",
+    ))
+}
+
 /// Checks that a GET which takes messages is intended. [`Guard::judge`] must have accepted the request.
 ///
 /// Every browser names itself `Mozilla/…`. A page of another site cannot change that, or add one of the headers below,
