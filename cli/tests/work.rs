@@ -13,7 +13,7 @@ use support::{Running, aklight, free_port, is_alive, run, stdout_of, wait_until}
 
 /// A script that prints the id of a process of its own, and waits for that process. It ends when the file `go` exists,
 /// or when the test's folder is removed.
-const WAITS: &str = r#"(while [ -e log ] && [ ! -e go ]; do sleep 0.05; done) &
+const WAITS: &str = r#"cat >/dev/null; (while [ -e log ] && [ ! -e go ]; do sleep 0.05; done) &
                        echo "started $AKLIGHT_ATTEMPT $!"; wait"#;
 
 /// A broker with the queue `jobs`. Its folder is also that of the commands.
@@ -128,19 +128,24 @@ fn the_breaker_opens_and_closes_and_is_reported() {
         let labels = format!(r#"queue="jobs",worker="{name}",state="{state}""#);
         scene.wait_for_metric(&format!("aklight_worker_breaker{{{labels}}} 1"));
     };
-    let mut broken = scene.work(&["--name=w", "--backoff=1h", "--breaker-pause=1h"], "false");
-    breaker("w", "open");
+    // Names are unique on a machine, and other test runs may share it.
+    let name = format!("w{}", scene.port);
+    let named = format!("--name={name}");
+    let mut broken = scene.work(&[&named, "--backoff=1h", "--breaker-pause=1h"], "false");
+    breaker(&name, "open");
     scene.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="delayed"} 5"#);
     scene.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="waiting"} 3"#);
-    let flags = ["--name=w", "--backoff=0s", "--breaker-failures=1", "--breaker-pause=100ms"];
+    let flags = [&named, "--backoff=0s", "--breaker-failures=1", "--breaker-pause=100ms"];
     let _mended = scene.work(&flags, "[ -e failed ] || { touch failed; exit 1; }");
     scene.wait_for_done(3);
     scene.wait_for_log("the breaker is half-open");
     scene.wait_for_log("the breaker is closed");
-    breaker("w-2", "closed");
+    breaker(&format!("{name}-2"), "closed");
     broken.signal(Signal::SIGTERM);
     assert_eq!(broken.wait().code(), Some(0));
-    wait_until("the worker is not shown", || !scene.metrics().contains(r#"worker="w","#));
+    wait_until("the worker is not shown", || {
+        !scene.metrics().contains(&format!(r#"worker="{name}","#))
+    });
 }
 
 #[test]

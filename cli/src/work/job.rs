@@ -36,6 +36,9 @@ const ADMIT_EVERY: Duration = Duration::from_millis(200);
 /// How often the visibility timeout is extended within its length. One extension may be lost or late.
 const HOLDS_A_TIMEOUT: u32 = 3;
 
+/// The least time that a broker gets to answer a HOLD. It is enough for an election.
+const HOLD_WAIT_MIN: Duration = Duration::from_secs(2);
+
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--timeout`. It is enough to remove temporary files.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -122,7 +125,10 @@ impl Job<'_> {
             let mut pause = every;
             while timeout(pause, ended.notified()).await.is_err() {
                 let hold = async |client: &mut Client| {
-                    client.hold(queue.as_str(), task.receipt, *hold_ms).await
+                    // A broker that hangs must leave time to ask another one before the timeout passes.
+                    let (broker, waited) = (client.broker().to_owned(), every.max(HOLD_WAIT_MIN));
+                    let held = timeout(waited, client.hold(queue.as_str(), task.receipt, *hold_ms));
+                    held.await.unwrap_or(Err(ClientError::TimedOut { broker, waited }))
                 };
                 pause = match self.attempt(link, hold).await {
                     Some(Ok(())) => every,

@@ -368,8 +368,13 @@ impl Queue {
         reason: &str,
     ) -> Result<Vec<bool>, StoreError> {
         at_most("a delay", delay_ms, DELAY_MS_MAX)?;
-        let reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
-        self.settle(receipts, |messages| Fact::Back { messages, delay_ms, reason }).await
+        let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+        self.settle(receipts, |messages| Fact::Back {
+            messages,
+            delay_ms,
+            reason: reason.to_owned(),
+        })
+        .await
     }
 
     /// Sets the visibility timeout of messages to `hold_ms` from now. Returns for each receipt whether its messages
@@ -385,21 +390,22 @@ impl Queue {
     async fn settle(
         &self,
         receipts: &[Receipt],
-        fact: impl FnOnce(Vec<Receipt>) -> Fact,
+        fact: impl Fn(Vec<Receipt>) -> Fact,
     ) -> Result<Vec<bool>, StoreError> {
         self.check_work("work on")?;
-        // Every copy of the partition looks at each message that the fact names.
-        let messages = receipts.iter().map(|receipt| u64::from(receipt.count)).sum::<u64>();
-        if receipts.len() > RECEIVE_MAX as usize || messages > IN_HAND_MAX {
-            let text =
-                format!("name at most {RECEIVE_MAX} receipts, for at most {IN_HAND_MAX} messages");
-            return Err(StoreError::Invalid(text));
+        if receipts.len() > RECEIVE_MAX as usize {
+            return Err(StoreError::Invalid(format!("name at most {RECEIVE_MAX} receipts")));
         }
-        let fact = fact(receipts.to_vec());
         if receipts.is_empty() || !self.exists().await? {
-            return Ok(vec![matches!(fact, Fact::Done(_)); receipts.len()]);
+            return Ok(vec![matches!(fact(Vec::new()), Fact::Done(_)); receipts.len()]);
         }
-        Ok(self.write(fact).await?.confirmed)
+        let (mut rest, mut confirmed) = (receipts, Vec::new());
+        while !rest.is_empty() {
+            let (some, later) = rest.split_at(in_one_fact(rest));
+            confirmed.extend(self.write(fact(some.to_vec())).await?.confirmed);
+            rest = later;
+        }
+        Ok(confirmed)
     }
 
     /// Moves the messages that no worker holds to the queue `to`, or each to the queue that it came from. Returns how
@@ -425,6 +431,17 @@ impl Queue {
             }
         }
     }
+}
+
+/// Returns how many of the receipts go into one fact, at least one. Every copy of the partition looks at each message
+/// that a fact names, and applies nothing else meanwhile.
+fn in_one_fact(receipts: &[Receipt]) -> usize {
+    let mut messages = 0;
+    let fits = |receipt: &&Receipt| {
+        messages += u64::from(receipt.count);
+        messages <= IN_HAND_MAX
+    };
+    receipts.iter().take_while(fits).count().max(1)
 }
 
 fn at_most(what: &str, ms: u32, max: u32) -> Result<(), StoreError> {
