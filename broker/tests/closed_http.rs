@@ -295,6 +295,24 @@ fn nobody_gets_in_and_every_refusal_is_recorded() {
 }
 
 #[test]
+fn an_sqs_client_is_refused_in_its_own_protocol() {
+    let site = Site::closed();
+    let (sender, queue) = (
+        bearer(&site.key("sender", &["write $queue/jobs"])),
+        r#"{"QueueName":"jobs","QueueUrl":"jobs"}"#,
+    );
+    let ask = |credential: &str, action: &str| {
+        site.raw("POST /", &format!("{credential}X-Amz-Target: AmazonSQS.{action}\r\n"), queue)
+    };
+    ask(&sender, "CreateQueue").with(200);
+    for (credential, code) in [("", "InvalidClientTokenId"), (&sender, "AccessDenied")] {
+        let answer = ask(credential, "ReceiveMessage").with(403);
+        assert_eq!(answer.header("x-amzn-query-error"), Some(&*format!("{code};Sender")));
+        assert_eq!(answer.field("__type"), format!("com.amazonaws.sqs#{code}"));
+    }
+}
+
+#[test]
 fn the_routes_for_logins_refuse_what_is_not_theirs() {
     let site = Site::closed();
     let (tokens, grant) = (invalid_tokens(&site), "grant_type=client_credentials");

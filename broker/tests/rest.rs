@@ -380,7 +380,7 @@ fn what_makes_no_sense_is_refused_with_a_problem() {
     client.ask("POST /messages/queues", json!({"name": "jobs"}), 201);
     let too_long = format!(r#"{{"data":"{}"}}"#, "x".repeat((1 << 20) + 1));
     let bodies = ["", "{", "[]", "[[1]]", "7", r#"{"data":1,"x":1}"#, r#"{"data":"\ud800"}"#];
-    let more = [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((2 << 20) + 1)];
+    let more = [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((3 << 20) + 65_537)];
     let mut wrong = Vec::new();
     for path in [JOBS, &format!("{TOPIC}/t")] {
         wrong.extend(bodies.iter().chain(&more).map(|body| (format!("POST {path}"), *body)));

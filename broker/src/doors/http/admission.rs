@@ -18,17 +18,17 @@ use std::time::Duration;
 use aklight_auth::{Attempt, Caller, Credential, Denial, Permission};
 use aklight_common::Pattern;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use tokio::time::timeout;
 
 use super::credential::{self, Authorization};
 use super::limited::{Lease, Turn};
 use super::problem::Problem;
-use super::{Shared, body, guard};
+use super::{Shared, body, guard, sqs};
 
 /// How long the broker waits for the body of a refused request, in order to discard it. If a socket is closed with
 /// unread bytes, the client may get a reset instead of the reason.
@@ -71,12 +71,15 @@ pub(super) async fn enter(
     let (mut head, mut content) = request.into_parts();
     let mut answer = match entrance.check(&lease, &mut head, &mut content).await {
         Ok(()) => {
-            let answer = next.run(Request::from_parts(head, content));
+            let mut request = Request::from_parts(head, content);
+            // The body was read within this route's limit. axum's extractors must not apply their own.
+            DefaultBodyLimit::disable().apply(&mut request);
+            let answer = next.run(request);
             entrance.shared.turns.run(entrance.turn, &lease, answer).await
         }
         Err(problem) => {
             drop(timeout(DISCARD_WAIT, body::discard(content)).await);
-            problem.into_response()
+            sqs::refusal(&head.headers, problem)
         }
     };
     lease.release_body();

@@ -18,9 +18,9 @@ use super::problem::Problem;
 /// numbers, names and a reason text.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// The maximum length of a body that holds messages. A message of 1 MiB fits even in Base64. axum's extractors have
-/// the same limit.
-pub(super) const MESSAGES_BYTES_MAX: usize = 2 << 20;
+/// The maximum length of a body that holds messages. A message of 1 MiB fits even if JSON escapes every character that
+/// is not ASCII, as the AWS SDK for Python does.
+pub(super) const MESSAGES_BYTES_MAX: usize = (3 << 20) + (64 << 10);
 
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
 pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {

@@ -7,6 +7,7 @@
 //! - `/api/…`: records, and what people do about alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
+//! - `POST /`: the API of Amazon SQS: `sqs`
 //! - `/`, `/page/…`: the web page: `page`
 //! - `/openapi.json`: the description of all of these, generated from the code: `routes`
 //! - `/docs`: that description in a browser: `docs`
@@ -33,6 +34,7 @@ mod plain;
 mod problem;
 mod routes;
 mod schemas;
+mod sqs;
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -74,6 +76,7 @@ use limited::connection::{LimitedConnection, accept};
 use limited::{Lease, Turns};
 use metrics::Metrics;
 use problem::Problem;
+use sqs::Sqs;
 
 pub use admission::Needs;
 pub use limited::{CONNECTIONS_MAX, MESSAGING_MAX};
@@ -97,6 +100,7 @@ pub(crate) struct Common {
     /// The lines that are made once for all event streams of `messages`.
     event_lines: Arc<SharedLines>,
     metrics: Metrics,
+    sqs: Sqs,
 }
 
 type Shared = Arc<Common>;
@@ -167,6 +171,7 @@ impl HttpDoor {
             api: Api::new(clock),
             event_lines: Arc::default(),
             metrics: Metrics::new(&telemetry.stats, config.metric_names),
+            sqs: Sqs::default(),
             events: telemetry.events,
             started: store,
             gate: gate.clone(),

@@ -21,7 +21,7 @@ use super::api::{actions, forget, history, last, live, own, records};
 use super::auth::{accounts, login, oauth, public_keys, sessions};
 use super::limited::Turn;
 use super::messages::{consumers, queues, stream, tasks, topics};
-use super::{Shared, cluster, docs, health, metrics, page};
+use super::{Shared, cluster, docs, health, metrics, page, sqs};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -89,6 +89,7 @@ fn of_messages() -> Vec<Route> {
             .among(Messages),
         post!("/messages/messages/queue/{name}/{receipt}/hold", worker, tasks::hold)
             .among(Messages),
+        post!("/", user, sqs::answer).among(Messages),
     ]
 }
 

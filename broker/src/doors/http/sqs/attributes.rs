@@ -1,0 +1,311 @@
+//! The attributes of a message: their rules, their MD5, and the record headers that store them.
+//!
+//! An attribute is a header with the same name and value, so the other doors see it. A header is an attribute of the
+//! type `String`, or `Binary` if it is not UTF-8. Other types are listed in one more header, `sqs:types`, as a JSON
+//! object. The name of an attribute cannot contain `:`, so it never collides with the headers that begin with `sqs:`.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use aklight_common::limits::HEADER_NAME_BYTES_MAX;
+use aklight_common::record::{Extras, ExtrasBuf};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest, Md5};
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::fault::Fault;
+
+/// The header with the `MessageGroupId` of a message in a standard queue. As the record's key, it would order messages.
+pub(super) const GROUP: &str = "sqs:group";
+/// The header with the system attribute [`TRACE_NAME`].
+pub(super) const TRACE: &str = "sqs:trace";
+/// The only system attribute that a sender can set.
+pub(super) const TRACE_NAME: &str = "AWSTraceHeader";
+
+const TYPES: &str = "sqs:types";
+const OWN_PREFIX: &str = "sqs:";
+const STRING: &str = "String";
+const BINARY: &str = "Binary";
+
+/// The maximum number of attributes of a message, and the maximum length of a type. Amazon SQS has the same limits.
+const ATTRIBUTES_MAX: usize = 10;
+const TYPE_BYTES_MAX: usize = 256;
+
+/// An attribute as a client sends it.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Given {
+    data_type: String,
+    string_value: Option<String>,
+    binary_value: Option<String>,
+}
+
+/// The attributes of a message, ordered by name.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Attributes<'a>(BTreeMap<&'a str, Attribute<'a>>);
+
+/// The value is UTF-8 unless the type is binary.
+#[derive(Debug, PartialEq, Eq)]
+struct Attribute<'a> {
+    kind: Cow<'a, str>,
+    value: Cow<'a, [u8]>,
+}
+
+impl<'a> Attributes<'a> {
+    /// Checks the attributes that a client has sent.
+    pub(super) fn check(given: &'a BTreeMap<String, Given>) -> Result<Self, Fault> {
+        if given.len() > ATTRIBUTES_MAX {
+            return Err(Fault::invalid(format!(
+                "A message has at most {ATTRIBUTES_MAX} attributes."
+            )));
+        }
+        let mut all = BTreeMap::new();
+        for (name, given) in given {
+            check_name(name)?;
+            all.insert(name.as_str(), given.check(name)?);
+        }
+        Ok(Self(all))
+    }
+
+    /// Returns the attributes that these headers store, if their names are `wanted`. Of two with one name, the last
+    /// counts.
+    pub(super) fn read(extras: Extras<'a>, wanted: impl Fn(&str) -> bool) -> Self {
+        let types = extras.headers().find(|(name, _)| *name == TYPES);
+        let types = types.and_then(|(_, json)| serde_json::from_slice(json).ok());
+        let types: BTreeMap<String, String> = types.unwrap_or_default();
+        let is_attribute = |name: &str| !name.starts_with('$') && !name.starts_with(OWN_PREFIX);
+        let headers = extras.headers().filter(|(name, _)| is_attribute(name) && wanted(name));
+        let attributes = headers.map(|(name, value)| {
+            let kind = types.get(name).map_or(STRING.into(), |kind| kind.clone().into());
+            let mut attribute = Attribute { kind, value: value.into() };
+            if !attribute.is_binary() && std::str::from_utf8(value).is_err() {
+                attribute.kind = BINARY.into();
+            }
+            (name, attribute)
+        });
+        Self(attributes.collect())
+    }
+
+    /// Adds the headers that store these attributes.
+    pub(super) fn write(&self, extras: &mut ExtrasBuf) {
+        let mut types = serde_json::Map::new();
+        for (name, Attribute { kind, value }) in &self.0 {
+            extras.push(name, value);
+            if kind != STRING {
+                types.insert((*name).to_owned(), kind.as_ref().into());
+            }
+        }
+        if !types.is_empty() {
+            extras.push(TYPES, serde_json::Value::Object(types).to_string().as_bytes());
+        }
+    }
+
+    /// Adds an attribute of the type `String`.
+    pub(super) fn add(&mut self, name: &'a str, text: &'a str) {
+        self.0.insert(name, Attribute { kind: STRING.into(), value: text.as_bytes().into() });
+    }
+
+    /// Returns the value of an attribute, unless it is binary.
+    pub(super) fn text(&self, name: &str) -> Option<&[u8]> {
+        self.0.get(name).filter(|found| !found.is_binary()).map(|found| &*found.value)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the bytes that count towards the size of the message.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.iter().map(|(name, own)| name.len() + own.kind.len() + own.value.len()).sum()
+    }
+
+    /// Returns the checksum that SDKs verify, if there are attributes. Its input is described in "Calculating the MD5
+    /// message digest for message attributes" in the Amazon SQS Developer Guide.
+    pub(super) fn md5(&self) -> Option<Checksum> {
+        if self.is_empty() {
+            return None;
+        }
+        let mut md5 = Md5::new();
+        let add = |md5: &mut Md5, bytes: &[u8]| {
+            md5.update(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
+            md5.update(bytes);
+        };
+        for (name, attribute) in &self.0 {
+            add(&mut md5, name.as_bytes());
+            add(&mut md5, attribute.kind.as_bytes());
+            md5.update([if attribute.is_binary() { 2_u8 } else { 1 }]);
+            add(&mut md5, &attribute.value);
+        }
+        Some(Checksum(md5.finalize().into()))
+    }
+}
+
+impl Serialize for Attributes<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+impl Attribute<'_> {
+    fn is_binary(&self) -> bool {
+        family(&self.kind) == BINARY
+    }
+}
+
+impl Serialize for Attribute<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(2))?;
+        map.serialize_entry("DataType", &self.kind)?;
+        if self.is_binary() {
+            map.serialize_entry("BinaryValue", &STANDARD.encode(&self.value))?;
+        } else {
+            map.serialize_entry("StringValue", &String::from_utf8_lossy(&self.value))?;
+        }
+        map.end()
+    }
+}
+
+impl Given {
+    fn check(&self, name: &str) -> Result<Attribute<'_>, Fault> {
+        let invalid = |what| Fault::invalid(format!("The message attribute '{name}' {what}."));
+        let kind = self.data_type.as_str();
+        let text = self.string_value.as_deref().filter(|text| is_allowed_text(text));
+        let is_number = |text: &&str| text.parse::<f64>().is_ok_and(f64::is_finite);
+        let (value, needs): (Option<Cow<'_, [u8]>>, _) = match family(kind) {
+            _ if kind.len() > TYPE_BYTES_MAX => return Err(invalid("has too long a type")),
+            STRING => (
+                text.map(|text| text.as_bytes().into()),
+                "needs a StringValue that is not empty and has no control characters",
+            ),
+            "Number" => (
+                text.filter(is_number).map(|text| text.as_bytes().into()),
+                "needs a number as its StringValue",
+            ),
+            BINARY => (
+                self.binary_value
+                    .as_ref()
+                    .and_then(|text| STANDARD.decode(text).ok())
+                    .map(Cow::from),
+                "needs a BinaryValue in Base64 that is not empty",
+            ),
+            _ => (
+                None,
+                "has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and String",
+            ),
+        };
+        let value = value.filter(|value| !value.is_empty()).ok_or_else(|| invalid(needs))?;
+        Ok(Attribute { kind: kind.into(), value })
+    }
+}
+
+/// Returns a type without its custom label: `Number` for `Number.float`.
+fn family(kind: &str) -> &str {
+    kind.split_once('.').map_or(kind, |(family, _)| family)
+}
+
+fn check_name(name: &str) -> Result<(), Fault> {
+    let is_reserved = name.split_once('.').is_some_and(|(first, _)| {
+        first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon")
+    });
+    let rule = if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
+        "Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.) characters.".to_owned()
+    } else if name.len() > HEADER_NAME_BYTES_MAX || name.split('.').any(str::is_empty) {
+        format!("It has 1 to {HEADER_NAME_BYTES_MAX} characters, and a period only between others.")
+    } else if is_reserved {
+        "It must not begin with 'AWS.' or 'Amazon.'.".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Fault::invalid(format!("The message attribute name '{name}' is invalid. {rule}")))
+}
+
+/// Whether SQS allows a text in a message. It allows the characters of XML 1.0.
+pub(super) fn is_allowed_text(text: &str) -> bool {
+    text.chars().all(|char| matches!(char, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
+}
+
+/// An MD5. In JSON it is hexadecimal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Checksum([u8; 16]);
+
+impl Checksum {
+    pub(super) fn of(bytes: &[u8]) -> Self {
+        Self(Md5::digest(bytes).into())
+    }
+}
+
+impl Serialize for Checksum {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{:032x}", u128::from_be_bytes(self.0)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn given(json: &Value) -> BTreeMap<String, Given> {
+        serde_json::from_value(json.clone()).expect("attributes")
+    }
+
+    fn of_all_types() -> Value {
+        json!({
+            "size": {"DataType": "Number.int", "StringValue": "17"},
+            "Icon": {"DataType": "Binary", "BinaryValue": "AP8Q"},
+            "name": {"DataType": "String", "StringValue": "Zoë"},
+        })
+    }
+
+    #[test]
+    fn the_checksums_are_those_that_sdks_compute() {
+        let given = given(&of_all_types());
+        let md5 = Attributes::check(&given).expect("valid").md5();
+        assert_eq!(json!(md5), "1c44ddea726929239c4168744e05dfdd");
+        assert_eq!(json!(Checksum::of(b"a")), "0cc175b9c0f1b6a831c399e269772661");
+    }
+
+    #[test]
+    fn attributes_are_received_as_they_were_sent_and_are_plain_headers() {
+        let (given, mut extras) = (given(&of_all_types()), ExtrasBuf::default());
+        Attributes::check(&given).expect("valid").write(&mut extras);
+        assert_eq!(json!(Attributes::read(extras.get(), |_| true)), of_all_types());
+        assert!(extras.get().headers().any(|header| header == ("name", "Zoë".as_bytes())));
+    }
+
+    #[test]
+    fn the_headers_of_other_doors_are_attributes() {
+        let mut extras = ExtrasBuf::default();
+        extras.push("$delay", b"5");
+        extras.push("text", b"a");
+        extras.push("bytes", b"\xff");
+        extras.push(TYPES, br#"{"bytes": "Number"}"#);
+        let expected = json!({
+            "text": {"DataType": "String", "StringValue": "a"},
+            "bytes": {"DataType": "Binary", "BinaryValue": "/w=="},
+        });
+        assert_eq!(json!(Attributes::read(extras.get(), |_| true)), expected);
+    }
+
+    #[test]
+    fn invalid_attributes_are_refused() {
+        for (name, kind, value) in [
+            ("$delay", "String", "1"),
+            ("sqs:types", "String", "1"),
+            ("", "String", "1"),
+            ("a..b", "String", "1"),
+            ("aWs.b", "String", "1"),
+            ("a", "Strings", "1"),
+            ("a", "String", ""),
+            ("a", "String", "\0"),
+            ("a", "Number", "NaN"),
+            ("a", "Binary", "AP8Q"),
+        ] {
+            let given = given(&json!({name: {"DataType": kind, "StringValue": value}}));
+            assert!(Attributes::check(&given).is_err(), "{name} {kind} {value}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! What the three batch actions share: the rules for the ids of entries, and an answer with a result for each entry.
+
+use serde::{Deserialize, Serialize};
+
+use super::call::{Answer, reply};
+use super::fault::{Code, Fault};
+use super::names;
+
+/// The maximum number of entries of a batch, and of messages in an answer. Amazon SQS has the same limit.
+pub(super) const ENTRIES_MAX: u32 = 10;
+
+/// The parameters of a batch action.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Batch<T> {
+    pub(super) queue_url: String,
+    #[serde(default = "Vec::new")]
+    pub(super) entries: Vec<T>,
+}
+
+impl<T> Batch<T> {
+    /// Checks the number and the ids of the entries. `action` is the name of the action, for the error.
+    pub(super) fn check(&self, action: &str, id: impl Fn(&T) -> &str) -> Result<(), Fault> {
+        let count = self.entries.len();
+        if count == 0 {
+            let text = format!("There should be at least one {action}RequestEntry in the request.");
+            return Err(Fault::new(Code::EmptyBatchRequest, text));
+        }
+        if count > ENTRIES_MAX as usize {
+            let text = format!(
+                "Maximum number of entries per request are {ENTRIES_MAX}. You have sent {count}."
+            );
+            return Err(Fault::new(Code::TooManyEntriesInBatchRequest, text));
+        }
+        for (index, own) in self.entries.iter().map(&id).enumerate() {
+            if !names::is_word(own) {
+                let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 letters long.";
+                return Err(Fault::new(Code::InvalidBatchEntryId, text));
+            }
+            if self.entries[..index].iter().any(|earlier| id(earlier) == own) {
+                return Err(Fault::new(
+                    Code::BatchEntryIdsNotDistinct,
+                    format!("Id {own} repeated."),
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The answer to a batch action. `T` is the result of one entry, with its id.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Results<'a, T> {
+    successful: Vec<T>,
+    failed: Vec<Failed<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Failed<'a> {
+    id: &'a str,
+    sender_fault: bool,
+    code: String,
+    message: String,
+}
+
+impl<'a, T: Serialize> Results<'a, T> {
+    pub(super) fn new() -> Self {
+        Self { successful: Vec::with_capacity(ENTRIES_MAX as usize), failed: Vec::new() }
+    }
+
+    pub(super) fn succeed(&mut self, result: T) {
+        self.successful.push(result);
+    }
+
+    /// Adds an entry that the client got wrong. A failure of the broker fails the whole request, which SDKs repeat.
+    pub(super) fn fail(&mut self, id: &'a str, fault: Fault) {
+        let (code, message) = (fault.code.query_name(), fault.text);
+        self.failed.push(Failed { id, sender_fault: true, code, message });
+    }
+
+    pub(super) fn reply(&self) -> Answer {
+        reply(self)
+    }
+}

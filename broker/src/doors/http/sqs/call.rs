@@ -1,0 +1,95 @@
+//! One request, and what all actions do with it: read its parameters, find its queue, and write the answer.
+
+use std::sync::Arc;
+
+use aklight_common::queue::{QueueName, QueueView, Settings};
+use aklight_store::{Access, Queue};
+use axum::http::{HeaderMap, HeaderName, header};
+use serde::{Deserialize, Serialize};
+
+use super::fault::{Code, Fault};
+use super::names::{self, ACCOUNT};
+
+/// The region of a request that is not signed. Most examples of AWS use it.
+const REGION_DEFAULT: &str = "us-east-1";
+
+/// The JSON that an action returns, or its error.
+pub(super) type Answer = Result<Vec<u8>, Fault>;
+
+/// A request that was admitted.
+pub(super) struct Call<'a> {
+    pub(super) access: Access,
+    pub(super) headers: &'a HeaderMap,
+    pub(super) body: &'a [u8],
+    pub(super) is_tls: bool,
+    pub(super) public_url: Option<&'a str>,
+}
+
+/// The parameters of an action that needs only a queue.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct OfQueue {
+    pub(super) queue_url: String,
+}
+
+impl<'a> Call<'a> {
+    /// Reads the parameters. Unknown ones are ignored, because newer SDKs may send them.
+    pub(super) fn read<T: Deserialize<'a>>(&self) -> Result<T, Fault> {
+        serde_json::from_slice(self.body).map_err(|error| {
+            let text = error.to_string();
+            match text.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
+                Some((name, _)) => Fault::missing(name),
+                None => Fault::invalid(format!("The body is not valid: {text}.")),
+            }
+        })
+    }
+
+    /// Returns the queue of a URL. The queue need not exist.
+    pub(super) fn queue(&self, url: &str) -> Result<Queue, Fault> {
+        Ok(self.access.queue(names::in_url(url).ok_or_else(Fault::no_queue)?))
+    }
+
+    /// Returns the queue of a URL, with its settings as this broker knows them.
+    pub(super) async fn existing(&self, url: &str) -> Result<(Queue, Arc<Settings>), Fault> {
+        let queue = self.queue(url)?;
+        let settings = queue.settings().await?.ok_or_else(Fault::no_queue)?;
+        Ok((queue, settings))
+    }
+
+    /// Returns the queue of a URL as its leader knows it.
+    pub(super) async fn view(&self, url: &str) -> Result<QueueView, Fault> {
+        self.queue(url)?.view().await?.ok_or_else(Fault::no_queue)
+    }
+
+    /// Returns the URL of a queue. It has the host that the client used, because some SDKs send their requests there.
+    pub(super) fn url(&self, name: &QueueName) -> String {
+        let host = self.header(header::HOST).unwrap_or("localhost");
+        let public = self.public_url.and_then(|url| url.strip_prefix("https://"));
+        let is_behind_proxy = public.is_some_and(|url| url.split('/').next() == Some(host));
+        let scheme = if self.is_tls || is_behind_proxy { "https" } else { "http" };
+        format!("{scheme}://{host}/{ACCOUNT}/{name}")
+    }
+
+    /// Returns the ARN of a queue. All regions have the same queues, so the region is the one that the client signed.
+    pub(super) fn arn(&self, name: &str) -> String {
+        let scope =
+            self.header(header::AUTHORIZATION).and_then(|all| all.split_once("Credential="));
+        let region = scope.and_then(|(_, scope)| scope.split('/').nth(2));
+        format!("arn:aws:sqs:{}:{ACCOUNT}:{name}", region.unwrap_or(REGION_DEFAULT))
+    }
+
+    fn header(&self, name: HeaderName) -> Option<&'a str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+}
+
+/// Returns an answer with this content.
+pub(super) fn reply(content: &impl Serialize) -> Answer {
+    serde_json::to_vec(content)
+        .map_err(|error| Fault::new(Code::InternalFailure, error.to_string()))
+}
+
+/// Returns the answer of an action that has no result.
+pub(super) fn nothing() -> Answer {
+    Ok(b"{}".to_vec())
+}

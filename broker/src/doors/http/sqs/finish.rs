@@ -1,0 +1,141 @@
+//! `DeleteMessage` and `ChangeMessageVisibility`, each with its batch form.
+//!
+//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle changes its visibility
+//! timeout. Otherwise, a worker that is too late could take the message away from the worker that has it now.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use aklight_common::queue::Receipt;
+use aklight_store::Queue;
+use serde::{Deserialize, Serialize};
+
+use super::batch::{Batch, Results};
+use super::call::{Answer, Call, nothing};
+use super::fault::{Code, Fault, within};
+use super::names;
+use super::settings::HOLD_SECONDS;
+
+/// A handle as a client sends it. A single one has a URL, and an entry of a batch has an id.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry<'a> {
+    queue_url: Option<String>,
+    #[serde(default, borrow)]
+    id: Cow<'a, str>,
+    #[serde(borrow)]
+    receipt_handle: Cow<'a, str>,
+    visibility_timeout: Option<i64>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Done<'a> {
+    id: &'a str,
+}
+
+impl Entry<'_> {
+    /// Returns the queue and the receipt of a request that is not a batch.
+    async fn single(&self, call: &Call<'_>) -> Result<(Queue, Receipt), Fault> {
+        let url = self.queue_url.as_deref().ok_or_else(|| Fault::missing("QueueUrl"))?;
+        let (queue, _) = call.existing(url).await?;
+        let receipt = names::in_handle(queue.name(), &self.receipt_handle);
+        Ok((queue, receipt.ok_or_else(names::invalid_handle)?))
+    }
+
+    /// Returns the receipt of an entry of a batch.
+    fn receipt(&self, queue: &Queue) -> Result<Receipt, Fault> {
+        names::in_handle(queue.name(), &self.receipt_handle).ok_or_else(|| {
+            let handle = &self.receipt_handle;
+            let text =
+                format!("The input receipt handle \"{handle}\" is not a valid receipt handle.");
+            Fault::new(Code::ReceiptHandleIsInvalid, text)
+        })
+    }
+
+    fn hold_ms(&self) -> Result<u32, Fault> {
+        let seconds = self.visibility_timeout.ok_or_else(|| Fault::missing("VisibilityTimeout"))?;
+        Ok(within("VisibilityTimeout", seconds, HOLD_SECONDS)? * 1000)
+    }
+}
+
+/// `DeleteMessage`
+pub(super) async fn delete(call: &Call<'_>) -> Answer {
+    let entry: Entry<'_> = call.read()?;
+    let (queue, receipt) = entry.single(call).await?;
+    if queue.done(&[receipt]).await? == [true] { nothing() } else { Err(not_deleted()) }
+}
+
+/// `DeleteMessageBatch`
+pub(super) async fn delete_batch(call: &Call<'_>) -> Answer {
+    let batch: Batch<Entry<'_>> = call.read()?;
+    batch.check("DeleteMessageBatch", |entry| &entry.id)?;
+    let (queue, _) = call.existing(&batch.queue_url).await?;
+    let (mut results, mut ids, mut receipts) = (Results::new(), Vec::new(), Vec::new());
+    for entry in &batch.entries {
+        match entry.receipt(&queue) {
+            Ok(receipt) => {
+                ids.push(&*entry.id);
+                receipts.push(receipt);
+            }
+            Err(fault) => results.fail(&entry.id, fault),
+        }
+    }
+    if !receipts.is_empty() {
+        note(&mut results, ids, queue.done(&receipts).await?, not_deleted);
+    }
+    results.reply()
+}
+
+/// `ChangeMessageVisibility`
+pub(super) async fn hold(call: &Call<'_>) -> Answer {
+    let entry: Entry<'_> = call.read()?;
+    let (queue, receipt) = entry.single(call).await?;
+    let held = queue.hold(&[receipt], entry.hold_ms()?).await?;
+    if held == [true] { nothing() } else { Err(not_held()) }
+}
+
+/// `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
+pub(super) async fn hold_batch(call: &Call<'_>) -> Answer {
+    let batch: Batch<Entry<'_>> = call.read()?;
+    batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
+    let (queue, _) = call.existing(&batch.queue_url).await?;
+    let mut results = Results::new();
+    let mut by_timeout: BTreeMap<u32, (Vec<&str>, Vec<Receipt>)> = BTreeMap::new();
+    for entry in &batch.entries {
+        match entry.receipt(&queue).and_then(|receipt| Ok((receipt, entry.hold_ms()?))) {
+            Ok((receipt, hold_ms)) => {
+                let (ids, receipts) = by_timeout.entry(hold_ms).or_default();
+                ids.push(&entry.id);
+                receipts.push(receipt);
+            }
+            Err(fault) => results.fail(&entry.id, fault),
+        }
+    }
+    for (hold_ms, (ids, receipts)) in by_timeout {
+        note(&mut results, ids, queue.hold(&receipts, hold_ms).await?, not_held);
+    }
+    results.reply()
+}
+
+/// Adds the store's answers for the entries with these ids to the results.
+fn note<'a>(
+    results: &mut Results<'a, Done<'a>>,
+    ids: Vec<&'a str>,
+    had_effect: Vec<bool>,
+    fault: fn() -> Fault,
+) {
+    for (id, had_effect) in ids.into_iter().zip(had_effect) {
+        if had_effect { results.succeed(Done { id }) } else { results.fail(id, fault()) }
+    }
+}
+
+fn not_deleted() -> Fault {
+    let text = "The message is moving to another queue, or was never received with this handle.";
+    Fault::new(Code::ReceiptHandleIsInvalid, text)
+}
+
+fn not_held() -> Fault {
+    let text = "The message was deleted, or was received again and has a newer receipt handle.";
+    Fault::new(Code::MessageNotInflight, text)
+}

@@ -1,0 +1,242 @@
+//! The attributes of a queue, and the settings that store them.
+//!
+//! | attribute | setting |
+//! |---|---|
+//! | `VisibilityTimeout`, `DelaySeconds` | `hold_ms`, `delay_ms` |
+//! | `MessageRetentionPeriod` | `ttl_ms`. Without it, nothing expires, and the default of SQS is reported |
+//! | `RedrivePolicy` | `attempts` and `dead`. Without it, the attempts are not limited |
+//! | `FifoQueue` | none: the name ends with `.fifo` |
+//! | all others | a label whose name is `sqs:` and the attribute's name |
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use aklight_common::queue::{HOLD_MS_MAX, QueueName, QueueView, Settings};
+use serde_json::{Value, json};
+
+use super::fault::{Code, Fault};
+use super::names;
+
+// These limits and defaults are those of Amazon SQS.
+pub(super) const MESSAGE_BYTES_MAX: u32 = 1 << 20;
+pub(super) const HOLD_SECONDS: RangeInclusive<u32> = 0..=HOLD_MS_MAX / 1000;
+pub(super) const DELAY_SECONDS: RangeInclusive<u32> = 0..=900;
+pub(super) const WAIT_SECONDS: RangeInclusive<u32> = 0..=20;
+const MESSAGE_BYTES: RangeInclusive<u32> = 1024..=MESSAGE_BYTES_MAX;
+const KEY_REUSE_SECONDS: RangeInclusive<u32> = 60..=86_400;
+const RECEIVE_COUNT: RangeInclusive<u32> = 1..=1000;
+const RETENTION_SECONDS_DEFAULT: u64 = 4 * 86_400;
+
+/// Amazon SQS begins at a minute. The other doors allow shorter times, so this one does too.
+const RETENTION_SECONDS: RangeInclusive<u32> = 1..=14 * 86_400;
+
+const LABEL_PREFIX: &str = "sqs:";
+
+/// The attributes that a queue has only if they were set, or only if it is a FIFO queue.
+pub(super) const OPTIONAL: [&str; 9] = [
+    "ContentBasedDeduplication",
+    "DeduplicationScope",
+    "FifoQueue",
+    "FifoThroughputLimit",
+    "KmsDataKeyReusePeriodSeconds",
+    "KmsMasterKeyId",
+    "Policy",
+    "RedriveAllowPolicy",
+    "RedrivePolicy",
+];
+
+/// Names and values, as SQS has them for attributes and tags.
+pub(super) type Pairs = BTreeMap<String, String>;
+
+/// Returns the settings of a queue that is created without attributes.
+pub(super) fn initial() -> Settings {
+    Settings { attempts: None, ..Settings::default() }
+}
+
+/// Returns the maximum size of a message in bytes.
+pub(super) fn message_bytes_max(settings: &Settings) -> u32 {
+    number(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
+}
+
+/// Returns how long a request waits for a message if it names no time.
+pub(super) fn wait_seconds(settings: &Settings) -> u32 {
+    number(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
+}
+
+pub(super) fn deduplicates_by_content(settings: &Settings) -> bool {
+    settings.labels.get("sqs:ContentBasedDeduplication").is_some_and(|value| value == "true")
+}
+
+pub(super) fn deduplicates_by_group(settings: &Settings) -> bool {
+    settings.labels.get("sqs:DeduplicationScope").is_some_and(|value| value == "messageGroup")
+}
+
+fn number(settings: &Settings, label: &str) -> Option<u32> {
+    settings.labels.get(label)?.parse().ok()
+}
+
+/// Whether the value of an attribute means yes.
+pub(super) fn is_true(value: &str) -> bool {
+    value.eq_ignore_ascii_case("true")
+}
+
+/// Checks attributes, and writes them to the settings of `queue`.
+pub(super) fn apply(
+    queue: &QueueName,
+    given: &Pairs,
+    settings: &mut Settings,
+) -> Result<(), Fault> {
+    given.iter().try_for_each(|(name, value)| apply_one(queue, name, value, settings))
+}
+
+fn apply_one(queue: &QueueName, name: &str, value: &str, to: &mut Settings) -> Result<(), Fault> {
+    let invalid = |allowed: &str| {
+        let text = format!("Invalid value for the parameter {name}. It must be {allowed}.");
+        Fault::new(Code::InvalidAttributeValue, text)
+    };
+    let number = |range: RangeInclusive<u32>| {
+        let number = value.parse().ok().filter(|number| range.contains(number));
+        number.ok_or_else(|| invalid(&format!("from {} to {}", range.start(), range.end())))
+    };
+    let one_of = |allowed: [&str; 2]| {
+        let found = allowed.into_iter().find(|allowed| allowed.eq_ignore_ascii_case(value));
+        found.map(str::to_owned).ok_or_else(|| invalid(&allowed.join(" or ")))
+    };
+    let mut label = |value: String| {
+        match value.as_str() {
+            "" => to.labels.remove(&format!("{LABEL_PREFIX}{name}")),
+            _ => to.labels.insert(format!("{LABEL_PREFIX}{name}"), value),
+        };
+    };
+    let is_fifo = names::is_fifo(queue);
+    match name {
+        "VisibilityTimeout" => to.hold_ms = number(HOLD_SECONDS)? * 1000,
+        "DelaySeconds" => to.delay_ms = number(DELAY_SECONDS)? * 1000,
+        "MessageRetentionPeriod" => to.ttl_ms = Some(u64::from(number(RETENTION_SECONDS)?) * 1000),
+        "RedrivePolicy" => (to.dead, to.attempts) = redrive_policy(queue, value)?.unzip(),
+        "MaximumMessageSize" => label(number(MESSAGE_BYTES)?.to_string()),
+        "ReceiveMessageWaitTimeSeconds" => label(number(WAIT_SECONDS)?.to_string()),
+        "KmsDataKeyReusePeriodSeconds" => label(number(KEY_REUSE_SECONDS)?.to_string()),
+        "KmsMasterKeyId" => label(value.to_owned()),
+        "SqsManagedSseEnabled" => label(one_of(["true", "false"])?),
+        "ContentBasedDeduplication" if is_fifo => label(one_of(["true", "false"])?),
+        "DeduplicationScope" if is_fifo => label(one_of(["queue", "messageGroup"])?),
+        "FifoThroughputLimit" if is_fifo => label(one_of(["perQueue", "perMessageGroupId"])?),
+        "FifoQueue" if is_true(value) == is_fifo => {}
+        "FifoQueue" => return Err(invalid("true if the name ends with .fifo, and only then")),
+        // A policy that is stored and not enforced would pretend to protect the queue.
+        "Policy" | "RedriveAllowPolicy" if value.is_empty() => {}
+        "Policy" | "RedriveAllowPolicy" => return Err(Fault::permissions()),
+        _ => return Err(unknown(name)),
+    }
+    Ok(())
+}
+
+pub(super) fn unknown(attribute: &str) -> Fault {
+    Fault::new(Code::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
+}
+
+/// Returns the dead-letter queue and the number of attempts, or `None` if the policy is empty.
+fn redrive_policy(queue: &QueueName, text: &str) -> Result<Option<(QueueName, u32)>, Fault> {
+    let invalid = |reason: &str| Fault::value("RedrivePolicy", text, reason);
+    let policy: Value = serde_json::from_str(text).unwrap_or_default();
+    if text.is_empty() || policy == json!({}) {
+        return Ok(None);
+    }
+    let dead = policy["deadLetterTargetArn"].as_str().and_then(names::in_arn);
+    let dead = dead.ok_or_else(|| invalid("deadLetterTargetArn must be the ARN of a queue"))?;
+    let count = &policy["maxReceiveCount"];
+    let count = count.as_str().map_or_else(|| count.to_string(), str::to_owned).parse().ok();
+    let count = count.filter(|count| RECEIVE_COUNT.contains(count)).ok_or_else(|| {
+        invalid(&format!("maxReceiveCount must be from 1 to {}", RECEIVE_COUNT.end()))
+    })?;
+    if names::is_fifo(&dead) != names::is_fifo(queue) {
+        return Err(invalid("Both queues must be FIFO queues, or neither"));
+    }
+    Ok(Some((dead, count)))
+}
+
+/// Returns all attributes of a queue. `arn` returns the ARN for a queue's name.
+pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs {
+    let QueueView { name, settings, counts, .. } = view;
+    let retention = settings.ttl_ms.map_or(RETENTION_SECONDS_DEFAULT, |ms| ms.div_ceil(1000));
+    let numbers = [
+        ("ApproximateNumberOfMessages", counts.waiting),
+        ("ApproximateNumberOfMessagesDelayed", counts.delayed),
+        ("ApproximateNumberOfMessagesNotVisible", counts.in_hand + counts.moving),
+        ("CreatedTimestamp", view.created_ms / 1000),
+        ("LastModifiedTimestamp", view.changed_ms / 1000),
+        ("DelaySeconds", settings.delay_ms.div_ceil(1000).into()),
+        ("VisibilityTimeout", settings.hold_ms.div_ceil(1000).into()),
+        ("MessageRetentionPeriod", retention),
+        ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
+        ("ReceiveMessageWaitTimeSeconds", 0),
+    ];
+    let mut all = Pairs::from(numbers.map(|(name, value)| (name.to_owned(), value.to_string())));
+    let mut set = |name: &str, value: &str| all.insert(name.to_owned(), value.to_owned());
+    set("QueueArn", &arn(name.as_str()));
+    set("SqsManagedSseEnabled", "false");
+    if names::is_fifo(name) {
+        set("FifoQueue", "true");
+        set("ContentBasedDeduplication", "false");
+        set("DeduplicationScope", "queue");
+        set("FifoThroughputLimit", "perQueue");
+    }
+    if let (Some(dead), Some(count)) = (settings.dead_of(name), settings.attempts) {
+        let dead = json!(arn(dead.as_str()));
+        set(
+            "RedrivePolicy",
+            &format!(r#"{{"deadLetterTargetArn": {dead}, "maxReceiveCount": {count}}}"#),
+        );
+    }
+    for (label, value) in &settings.labels {
+        if let Some(name) = label.strip_prefix(LABEL_PREFIX) {
+            set(name, value);
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn applied(queue: &str, name: &str, value: &str) -> Result<Settings, Code> {
+        let (queue, mut settings) = (queue.parse().expect("a name"), initial());
+        apply_one(&queue, name, value, &mut settings).map(|()| settings).map_err(|fault| fault.code)
+    }
+
+    #[test]
+    fn a_queue_loses_no_message_unless_an_attribute_says_so() {
+        assert_eq!((initial().attempts, initial().ttl_ms), (None, None));
+        let policy = r#"{"deadLetterTargetArn": "arn:aws:sqs:r:1:dead", "maxReceiveCount": "3"}"#;
+        let settings = applied("jobs", "RedrivePolicy", policy).expect("valid");
+        assert_eq!((settings.attempts, settings.dead), (Some(3), "dead".parse().ok()));
+        assert_eq!(applied("jobs.fifo", "RedrivePolicy", policy), Err(Code::InvalidParameterValue));
+        assert_eq!(applied("jobs", "RedrivePolicy", ""), Ok(initial()));
+    }
+
+    #[test]
+    fn the_labels_that_are_written_are_those_that_are_read() {
+        let set = |name, value| applied("jobs.fifo", name, value).expect("valid");
+        assert_eq!(message_bytes_max(&set("MaximumMessageSize", "2000")), 2000);
+        assert_eq!(wait_seconds(&set("ReceiveMessageWaitTimeSeconds", "7")), 7);
+        assert!(deduplicates_by_content(&set("ContentBasedDeduplication", "True")));
+        assert!(deduplicates_by_group(&set("DeduplicationScope", "messageGroup")));
+    }
+
+    #[test]
+    fn invalid_attributes_are_refused() {
+        for (name, value, code) in [
+            ("VisibilityTimeout", "43201", Code::InvalidAttributeValue),
+            ("DelaySeconds", "-1", Code::InvalidAttributeValue),
+            ("FifoQueue", "true", Code::InvalidAttributeValue),
+            ("ContentBasedDeduplication", "true", Code::InvalidAttributeName),
+            ("QueueArn", "arn:x", Code::InvalidAttributeName),
+            ("RedrivePolicy", "[", Code::InvalidParameterValue),
+            ("Policy", "{}", Code::UnsupportedOperation),
+        ] {
+            assert_eq!(applied("jobs", name, value), Err(code), "{name}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The tags of a queue. Each is a label whose name is `tag:` and the tag's key.
+
+use aklight_common::queue::{QueueName, Settings};
+use aklight_store::StoreError;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::call::{Answer, Call, OfQueue, nothing, reply};
+use super::fault::Fault;
+use super::settings::Pairs;
+
+const LABEL_PREFIX: &str = "tag:";
+
+// These limits are those of Amazon SQS.
+const TAGS_MAX: usize = 50;
+const KEY_CHARS_MAX: usize = 128;
+const VALUE_CHARS_MAX: usize = 256;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Change {
+    queue_url: String,
+    #[serde(default)]
+    tags: Pairs,
+    #[serde(default)]
+    tag_keys: Vec<String>,
+}
+
+/// `TagQueue`
+pub(super) async fn add(call: &Call<'_>) -> Answer {
+    let Change { queue_url, tags, .. } = call.read()?;
+    let queue = call.queue(&queue_url)?;
+    if tags.is_empty() {
+        return Err(Fault::missing("Tags"));
+    }
+    queue.configure(|settings| apply(queue.name(), &tags, settings)).await?;
+    nothing()
+}
+
+/// `UntagQueue`
+pub(super) async fn remove(call: &Call<'_>) -> Answer {
+    let Change { queue_url, tag_keys, .. } = call.read()?;
+    let queue = call.queue(&queue_url)?;
+    if tag_keys.is_empty() {
+        return Err(invalid_key().into());
+    }
+    let change = |settings: &mut Settings| {
+        for key in &tag_keys {
+            settings.labels.remove(&format!("{LABEL_PREFIX}{key}"));
+        }
+        Ok(())
+    };
+    queue.configure(change).await?;
+    nothing()
+}
+
+/// `ListQueueTags`
+pub(super) async fn list(call: &Call<'_>) -> Answer {
+    let view = call.view(&call.read::<OfQueue>()?.queue_url).await?;
+    let tags: Pairs = of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();
+    if tags.is_empty() { nothing() } else { reply(&json!({ "Tags": tags })) }
+}
+
+/// Checks tags, and adds them to the settings of `queue`.
+pub(super) fn apply(queue: &QueueName, tags: &Pairs, to: &mut Settings) -> Result<(), StoreError> {
+    for (key, value) in tags {
+        if !(1..=KEY_CHARS_MAX).contains(&key.chars().count()) {
+            return Err(invalid_key());
+        }
+        if value.chars().count() > VALUE_CHARS_MAX {
+            let text = format!("The value of a tag has at most {VALUE_CHARS_MAX} characters.");
+            return Err(StoreError::Invalid(text));
+        }
+        to.labels.insert(format!("{LABEL_PREFIX}{key}"), value.clone());
+    }
+    if of(to).count() > TAGS_MAX {
+        return Err(StoreError::Invalid(format!("Too many tags added for queue {queue}.")));
+    }
+    Ok(())
+}
+
+fn of(settings: &Settings) -> impl Iterator<Item = (&str, &str)> {
+    let labels = settings.labels.iter();
+    labels.filter_map(|(label, value)| Some((label.strip_prefix(LABEL_PREFIX)?, value.as_str())))
+}
+
+fn invalid_key() -> StoreError {
+    StoreError::Invalid(format!(
+        "Tag keys must be between 1 and {KEY_CHARS_MAX} characters in length."
+    ))
+}
