@@ -41,6 +41,8 @@ fn a_broker_that_is_broken_and_healed_loses_nothing_and_nothing_is_left_behind()
     assert!(said.contains("lost         0\ndoubled      0"), "{said}");
     let acked = counted(&chaos.seen, "records", "acknowledged");
     assert!(acked > 100, "{said}");
+    let messages = counted(&chaos.seen, "queue", "messages");
+    assert_eq!(counted(&chaos.seen, "queue", "finished"), messages, "{said}");
     assert!(counted(&chaos.seen, "copies", "records,") >= acked, "{said}");
     assert!(!is_alive(family[0].0) && !dir.exists(), "{said}");
 }

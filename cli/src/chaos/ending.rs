@@ -8,13 +8,14 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use aklight_common::client::PartitionInfo;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::wire::{Command, Reply};
 use aklight_common::{BrokerId, Offset, PartitionId};
-use aklight_oracle::Outcome;
+use aklight_oracle::{Outcome, Seen};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -49,7 +50,7 @@ pub async fn settle(
 ) {
     course.witness.healed();
     stage.send_replace(Stage::Draining);
-    let mut waits_for = "the last answers to producers".to_owned();
+    let mut waits_for = "the last answers to producers and workers".to_owned();
     let steps = async {
         while producers.join_next().await.is_some() {}
         "acknowledgements of new records".clone_into(&mut waits_for);
@@ -175,38 +176,52 @@ async fn read_copy(
 ) -> Result<(), String> {
     let mut link = Link::open(address, PATIENCE, &course.clock).await?;
     for PartitionInfo { id, start, end, .. } in link.partitions().await? {
-        course.witness.copy_begins(broker, id, start);
-        let mut at = start;
-        while at < end {
-            let command = Command::Fetch {
-                pattern: "#",
-                offset: at,
-                partition: Some(id),
-                max: READ_AT_ONCE,
-                wait_ms: 0,
-            };
-            let mut next = None;
-            link.ask(&command, |reply| {
-                if let Some(seen) = course.witness.read(&reply) {
-                    course.witness.stored(broker, seen);
-                    *records += 1;
-                    return Ok(false);
-                }
-                match reply {
-                    Reply::End { next: told, .. } => {
-                        next = told.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
-                        Ok(true)
-                    }
-                    other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
-                }
-            })
-            .await?;
-            at = match next {
-                Some((_, next)) if next > at => next,
-                _ => return Err(format!("FETCH does not get past offset {at} of partition {id}")),
-            };
+        let (mut all, end) = fetch(course, &mut link, "#", id, start..end).await?;
+        // The pattern `#` does not match the topics of queues.
+        let (of_queues, _) = fetch(course, &mut link, "$queue/#", id, start..end).await?;
+        if !of_queues.is_empty() {
+            all.extend(of_queues.into_iter().filter(|seen| seen.offset < end));
+            all.sort_by_key(|seen| seen.offset);
         }
-        course.witness.copy_ends(broker, id, at);
+        *records += all.len() as u64;
+        course.witness.copy_begins(broker, id, start);
+        all.into_iter().for_each(|seen| course.witness.stored(broker, seen));
+        course.witness.copy_ends(broker, id, end);
     }
     Ok(())
+}
+
+/// Reads the matching records of a partition, at least up to the end of `offsets`. Returns them, and the offset at
+/// which the reading ended.
+async fn fetch(
+    course: &Course,
+    link: &mut Link,
+    pattern: &str,
+    id: PartitionId,
+    offsets: Range<Offset>,
+) -> Result<(Vec<Seen>, Offset), String> {
+    let (mut all, mut at) = (Vec::new(), offsets.start);
+    while at < offsets.end {
+        let (partition, max) = (Some(id), READ_AT_ONCE);
+        let mut next = None;
+        link.ask(&Command::Fetch { pattern, offset: at, partition, max, wait_ms: 0 }, |reply| {
+            if let Some(seen) = course.witness.read(&reply) {
+                all.push(seen);
+                return Ok(false);
+            }
+            match reply {
+                Reply::End { next: told, .. } => {
+                    next = told.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
+                    Ok(true)
+                }
+                other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
+            }
+        })
+        .await?;
+        at = match next {
+            Some((_, next)) if next > at => next,
+            _ => return Err(format!("FETCH does not get past offset {at} of partition {id}")),
+        };
+    }
+    Ok((all, at))
 }

@@ -16,9 +16,10 @@
 //!
 //! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
 //! [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other two use
-//! [`link`] for their connections. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the
-//! oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits until the repaired
-//! cluster has settled and reads it, and [`story`] prints the events of the run.
+//! [`link`] for their connections. [`queue`] adds a sender and workers, except with `--against`, where their queue
+//! would stay behind. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the oracle
+//! ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits until the repaired cluster
+//! has settled and reads it, and [`story`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -34,6 +35,7 @@ mod link;
 mod nemesis;
 mod producers;
 mod product;
+mod queue;
 mod report;
 mod story;
 mod watch;
@@ -196,7 +198,8 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
 /// Gives the last broker a small disk that can be filled, if this process may mount one.
 fn small_disk(chaos: &Chaos, brokers: &[Broker]) -> Option<(usize, SmallDisk)> {
     let victim = brokers.len().checked_sub(1)?;
-    let records = chaos.minutes_ms as f64 / 1000.0 * chaos.records_per_second;
+    let per_second = chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX;
+    let records = chaos.minutes_ms as f64 / 1000.0 * per_second;
     let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
     match SmallDisk::mount(&brokers[victim].home, bytes) {
         Ok(disk) => {
@@ -249,6 +252,7 @@ impl Chaos {
         self.story.tell("the cluster serves; the load begins");
         let addresses = nemesis.brokers.iter().map(|broker| broker.line.to_string()).collect();
         let mut cast = self.cast(addresses, Http::new()?);
+        queue::start(&cast.course, &mut cast.producers);
         let witness = Arc::clone(&cast.course.witness);
         let mut exit = EXIT_DONE;
         let until_ms = self.clock.monotonic_ms() + self.minutes_ms;

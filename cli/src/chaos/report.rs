@@ -1,6 +1,6 @@
 //! Prints the report at the end of a run: the faults, the counts, and the errors.
 
-use aklight_oracle::Rule;
+use aklight_oracle::{QueueCounts, Rule};
 
 use super::nemesis::Broken;
 use super::story::Story;
@@ -21,6 +21,7 @@ impl Report {
     pub fn tell(&self, story: &Story, witness: &Witness, seed: u64) -> bool {
         let elections = witness.elections();
         let (counts, silence) = witness.counts();
+        let messages = witness.queue_counts();
         let (others, violations, left_out) = witness.finish();
         story.line("");
         let sent = counts.sent;
@@ -29,6 +30,7 @@ impl Report {
             counts.acked, counts.unknown, counts.refused
         ));
         story.line(&format!("consumers    {} records delivered, with repeats", counts.delivered));
+        tell_queue(story, messages);
         let copies: Vec<_> = self.copies.iter().map(u64::to_string).collect();
         story.line(&format!("copies       {} records, read at the end", copies.join(", ")));
         if let Some(broken) = &self.broken {
@@ -63,8 +65,9 @@ impl Report {
         // If there are very many violations, only the first ones are listed, so the counts below may be too low.
         let at_least = if left_out > 0 { "at least " } else { "" };
         let of = |rules: &[Rule]| violations.iter().filter(|v| rules.contains(&v.rule)).count();
-        story.line(&format!("lost         {at_least}{}", of(&[Rule::Durable, Rule::Delivered])));
-        story.line(&format!("doubled      {at_least}{}", of(&[Rule::Once])));
+        let lost = of(&[Rule::Durable, Rule::Delivered, Rule::Worked]);
+        story.line(&format!("lost         {at_least}{lost}"));
+        story.line(&format!("doubled      {at_least}{}", of(&[Rule::Once, Rule::DeadOnce])));
         for text in &others {
             story.line(&format!("WRONG        {text}"));
         }
@@ -80,5 +83,13 @@ impl Report {
             _ => story.line(&format!("{wrong} findings with seed {seed}")),
         }
         wrong == 0
+    }
+}
+
+fn tell_queue(story: &Story, QueueCounts { sent, finished, dead, received }: QueueCounts) {
+    if sent > 0 {
+        story.line(&format!(
+            "queue        {sent} messages sent, {finished} finished, {dead} of them as dead letters; {received} attempts"
+        ));
     }
 }

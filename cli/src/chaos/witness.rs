@@ -14,7 +14,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use aklight_common::clock::SharedClock;
 use aklight_common::wire::Reply;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Term};
-use aklight_oracle::{Counts, Event, Limits, Once, Oracle, Outcome, RecordId, Seen, Violation};
+use aklight_oracle::{
+    Counts, Event, Limits, Once, Oracle, Outcome, QueueCounts, QueueEvent, RecordId, Seen,
+    Violation,
+};
 
 /// The number of topics to which records are sent. Each consumer reads either all topics, or only the even-numbered
 /// ones, or only the odd-numbered ones.
@@ -241,6 +244,16 @@ impl Witness {
         self.state().elections
     }
 
+    /// Reports an event of the queue's sender or of a worker.
+    pub fn queue(&self, event: QueueEvent) {
+        self.observe(&Event::Queue(event));
+    }
+
+    /// Returns how many messages of the queue were sent, received and finished so far.
+    pub fn queue_counts(&self) -> QueueCounts {
+        self.state().oracle.queue_counts()
+    }
+
     /// Reports that all faults are repaired.
     pub fn healed(&self) {
         self.observe(&Event::Healed { at_us: self.clock.monotonic_us() });
@@ -322,7 +335,7 @@ fn sent(record: RecordId, sending: Sending) -> Event {
 }
 
 /// Parses a key or a payload of this run, which is a number. An empty field counts as 0.
-fn number(field: &[u8]) -> Option<u64> {
+pub fn number(field: &[u8]) -> Option<u64> {
     match field {
         b"" => Some(0),
         digits => std::str::from_utf8(digits).ok()?.parse().ok(),
