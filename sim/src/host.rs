@@ -46,10 +46,11 @@ pub const PARTITIONS: u32 = 2;
 
 /// Returns the options of the logs. Segments are small, so that even a short run creates many segments. Little
 /// space is preallocated, because the simulated disk copies this space at each crash.
-fn log_options(fsync: Fsync) -> LogOptions {
+fn log_options(site: &Site) -> LogOptions {
     LogOptions {
-        fsync,
-        segment_bytes: 32 << 10,
+        fsync: site.fsync,
+        // Retention deletes whole segments. If it keeps records briefly, a segment must fill within about a second.
+        segment_bytes: if site.keep_us < KEEP_US { 8 << 10 } else { 32 << 10 },
         preallocate_bytes: 8 << 10,
         tail_cache_bytes: 16 << 10,
         reserve_bytes: 64 << 10,
@@ -254,7 +255,7 @@ impl Host {
             data_dir: PathBuf::from("/data"),
             peers: self.peers.clone(),
             partitions: Some(PARTITIONS),
-            log: log_options(self.site.fsync),
+            log: log_options(&self.site),
             compresses: true,
             retention: Retention { bytes: None, age_us: Some(age_us) },
             consumer_expiry: None,
