@@ -4,6 +4,7 @@
 //! The source queue remembers its last task in a label. That task is running while messages of the queue are moving.
 
 use aklight_common::queue::{QueueName, QueueView, Settings};
+use aklight_store::StoreError;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -48,8 +49,13 @@ pub(super) async fn start(call: &Call<'_>) -> Answer {
         settings.labels.insert(LABEL.to_owned(), json!(task).to_string());
         Ok(())
     };
+    let mut remembered = source.configure(remember).await;
+    // A leader that was slow to answer is asked once more.
+    if matches!(remembered, Err(StoreError::Unavailable(_) | StoreError::Unknown(_))) {
+        remembered = source.configure(remember).await;
+    }
     // The messages move anyway, so an error would mislead the client.
-    if let Err(error) = source.configure(remember).await {
+    if let Err(error) = remembered {
         tracing::info!(queue = %source.name(), %error, "a move task has started, but will not be listed");
     }
     reply(&json!({"TaskHandle": task.handle(source.name())}))
