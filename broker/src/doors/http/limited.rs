@@ -56,7 +56,7 @@ const MESSAGING_MIN: usize = 32;
 pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX + MESSAGING_MIN;
 
 /// A body up to this length is read at once. It has room for ten messages of the usual size.
-const SHORT_BODY_BYTES: u64 = 8 << 10;
+pub(super) const SHORT_BODY_BYTES: u64 = 8 << 10;
 
 /// The maximum number of longer bodies in memory. It exceeds [`STRANGERS_MAX`], because the body of a signed request is
 /// read before its sender is known.

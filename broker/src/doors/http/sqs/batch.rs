@@ -1,6 +1,9 @@
 //! What the three batch actions share: the rules for the ids of entries, and an answer with a result for each entry.
 
-use serde::{Deserialize, Serialize};
+use std::fmt;
+
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::call::{Answer, reply};
 use super::fault::{Code, Fault};
@@ -11,11 +14,38 @@ pub(super) const ENTRIES_MAX: u32 = 10;
 
 /// The parameters of a batch action.
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(rename_all = "PascalCase", bound = "T: Deserialize<'de>")]
 pub(super) struct Batch<T> {
     pub(super) queue_url: String,
-    #[serde(default = "Vec::new")]
+    #[serde(default = "Vec::new", deserialize_with = "entries")]
     pub(super) entries: Vec<T>,
+}
+
+/// The number of entries at which parsing stops. An empty entry takes three bytes in a request and far more in memory.
+const PARSED_MAX: usize = 1000;
+
+fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+    struct Entries<T>(Vec<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Entries<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "a list of at most {ENTRIES_MAX} entries")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Vec<T>, A::Error> {
+            while let Some(entry) = list.next_element()? {
+                if self.0.len() == PARSED_MAX {
+                    return Err(A::Error::invalid_length(PARSED_MAX, &self));
+                }
+                self.0.push(entry);
+            }
+            Ok(self.0)
+        }
+    }
+
+    from.deserialize_seq(Entries(Vec::new()))
 }
 
 impl<T> Batch<T> {

@@ -33,7 +33,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::body::MESSAGES_BYTES_MAX;
-use super::limited::Lease;
+use super::limited::{Lease, SHORT_BODY_BYTES};
 use super::problem::Problem;
 use super::{Shared, Visitor};
 use call::Call;
@@ -99,6 +99,16 @@ pub(super) async fn answer(
             is_tls: lease.is_tls,
             public_url: shared.config.public_url.as_deref(),
         };
+        if target == "AmazonSQS.ReceiveMessage" && call.body.len() as u64 > SHORT_BODY_BYTES {
+            // This request may wait for long, so it must not keep one of the few places for long bodies.
+            return Err(Fault::invalid(format!(
+                "ReceiveMessage has at most {SHORT_BODY_BYTES} bytes."
+            )));
+        }
+        if call.body.len() as u64 <= SHORT_BODY_BYTES {
+            // A body of unknown length has taken such a place.
+            lease.release_body();
+        }
         act(&shared.sqs, target.to_str().unwrap_or_default(), &call).await
     };
     let mut answer = answer.await.map_or_else(Fault::into_response, |json| {
