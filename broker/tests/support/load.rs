@@ -166,8 +166,9 @@ fn converse(
 ) -> io::Result<()> {
     let mut nc = Nc::try_connect(address)?;
     nc.try_send(&format!("REGISTER_PRODUCER|{}", told.name))?;
-    let registered = nc.try_line()?;
-    assert_eq!(registered.as_deref(), Some("OK"));
+    // A broker that is stopping may close a new connection, and one that is starting may refuse it.
+    let registered = nc.try_line()?.filter(|line| !line.starts_with("ERR|unavailable|"));
+    assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
     let (mut unanswered, mut sent) = (*next, *next);
     while !ended.load(Ordering::SeqCst) {
         let mut lines = Vec::new();
