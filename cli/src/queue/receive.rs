@@ -40,7 +40,7 @@ pub(super) struct ReceiveArgs {
     output: OutputArgs,
 }
 
-/// Receives and prints the messages. It prints nothing if there are none.
+/// Receives and prints the messages. It prints nothing if no message arrives.
 pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     let (queue, max, wait_ms) =
         (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);

@@ -37,7 +37,7 @@ const CHANGES_MAX: usize = 16;
 /// A message that a client sends.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
-    /// The group, which is empty if there is none.
+    /// The group. It is empty for a message without a group.
     pub group: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],
@@ -273,7 +273,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Stores messages as one batch, and creates the queue if there is none. Returns their ids. A duplicate gets the id
+    /// Stores messages as one batch, and creates the queue if it is missing. Returns their ids. A duplicate gets the id
     /// of its original.
     ///
     /// # Errors

@@ -307,7 +307,7 @@ impl Door {
     }
 }
 
-/// Returns the partition that a message is about. There are none while this broker starts.
+/// Returns the partition that a message is about. The request is refused while this broker starts.
 fn find(partitions: Option<&Partitions>, id: GroupId) -> Result<&Partition, PeerError> {
     let found = match id {
         GroupId::Partition(partition) => partitions.and_then(|all| all.get(partition)),

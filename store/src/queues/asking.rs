@@ -112,7 +112,7 @@ async fn ask_far(
     }
 }
 
-/// Returns a permit to wait at the leader. While there is none, the worker waits here until this broker's copy shows a
+/// Returns a permit to wait at the leader. Without a permit, the worker waits here until this broker's copy shows a
 /// message for it, or its time is up.
 async fn wait_here<'a>(
     partition: &Partition,

@@ -25,7 +25,7 @@ pub struct Task<'a> {
     pub first_taken_ms: u64,
     /// The visibility timeout of this attempt.
     pub hold_ms: u32,
-    /// The group, which is empty if there is none.
+    /// The group. It is empty for a message without a group.
     pub group: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],

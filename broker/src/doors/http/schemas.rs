@@ -19,7 +19,7 @@ struct Record {
     time: u64,
     /// The payload as JSON, or as a text if it is not JSON.
     payload: Value,
-    /// Pairs of a name and a value. Left out if there are none.
+    /// Pairs of a name and a value. Left out if the list is empty.
     #[schema(nullable = false)]
     headers: Option<Vec<Vec<String>>>,
 }
