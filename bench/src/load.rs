@@ -59,6 +59,14 @@ impl Load {
         Ok(Self { names, ends, tails, tail_bytes, tails_count: tails_count as u64 })
     }
 
+    /// Creates a load whose records all go to one topic or queue.
+    ///
+    /// # Errors
+    /// When `payload_bytes` is too small to hold the record's serial number.
+    pub fn named(name: &str, payload_bytes: usize) -> anyhow::Result<Self> {
+        Ok(Self { names: name.into(), ends: vec![name.len()], ..Self::new(1, payload_bytes)? })
+    }
+
     /// Returns the number of topics.
     pub fn topics(&self) -> usize {
         self.ends.len()

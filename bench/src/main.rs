@@ -15,7 +15,7 @@ use aklight_bench::plan::{Systems, run_row};
 use aklight_bench::programs;
 use aklight_bench::receive::Receiver;
 use aklight_bench::report;
-use aklight_bench::rows::{ROWS, Row};
+use aklight_bench::rows::{QUEUE_ROWS, ROWS, Row};
 use aklight_bench::sizes::Sizes;
 use aklight_bench::tail::{self, Plan};
 use aklight_bench::work::crowd::Crowd;
@@ -41,6 +41,8 @@ enum Command {
     Quick(RunArgs),
     /// Measure AKLight and its peers with large sizes, and how costs scale; takes a night
     Full(RunArgs),
+    /// Measure work queues beside those of the peers, server-sent events and SQS, in three minutes
+    Queue(QueueArgs),
     /// Measure latency for minutes at half of AKLight's highest rate, while retention deletes segments and a subscriber
     /// pauses
     Tail(TailArgs),
@@ -75,6 +77,16 @@ struct RunArgs {
     /// The aklight program to measure [default: the one of this repository, built like the packages]
     #[arg(long, env = "AKLIGHT_BIN", value_name = "PATH")]
     aklight: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct QueueArgs {
+    /// Use the sizes and rounds of the full run
+    #[arg(long)]
+    full: bool,
+
+    #[command(flatten)]
+    run: RunArgs,
 }
 
 #[derive(Args)]
@@ -171,8 +183,12 @@ fn main() -> anyhow::Result<()> {
     match Cli::parse().command {
         Command::Load(args) => load(&args),
         Command::Instructions(args) => instructions(&args),
-        Command::Quick(args) => run(&Sizes::QUICK, &args),
-        Command::Full(args) => run(&Sizes::FULL, &args),
+        Command::Quick(args) => run(ROWS, &Sizes::QUICK, &args),
+        Command::Full(args) => run(ROWS, &Sizes::FULL, &args),
+        Command::Queue(args) => {
+            ensure!(!args.run.closed, "the bench has no key for queues: leave out --closed");
+            run(QUEUE_ROWS, if args.full { &Sizes::FULL } else { &Sizes::QUICK }, &args.run)
+        }
         Command::Tail(args) => run_tail(&args),
     }
 }
@@ -245,19 +261,20 @@ fn counted(aklight: Option<&Path>, records: u64, out: &Path) -> anyhow::Result<V
     counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
 }
 
-fn run(sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()> {
+fn run(rows: &'static [Row], sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
     let all = peers::all(&program, args.closed);
     let agents = agents::all(&program);
     let begins = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
-    let is_asked = |name: &str| args.systems.is_empty() || begins(name);
+    let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
+    let is_asked = |name: &str| has_row(name) && (args.systems.is_empty() || begins(name));
     let ways: Vec<&dyn Way> =
         all.iter().map(AsRef::as_ref).filter(|way| is_asked(way.name())).collect();
     let agents: Vec<&Agent> = agents.iter().filter(|agent| is_asked(agent.name())).collect();
     let systems = Systems { ways, agents };
-    let known = |key: &String| ROWS.iter().any(|row| row.key == key);
+    let known = |key: &String| rows.iter().any(|row| row.key == key);
     if let Some(unknown) = args.only.iter().find(|key| !known(key)) {
-        let keys: Vec<_> = ROWS.iter().map(|row| row.key).collect();
+        let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
         bail!("there is no row {unknown}; the rows are {}", keys.join(", "));
     }
     let sync = disk::measure()?;
@@ -266,7 +283,7 @@ fn run(sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()> {
         [] => sizes.is_full || !row.is_full_only,
         only => only.iter().any(|key| key == row.key),
     };
-    for row in ROWS.iter().filter(is_asked) {
+    for row in rows.iter().filter(is_asked) {
         eprintln!("{}", row.title);
         run_row(row, &systems, sizes, args.rounds.unwrap_or(sizes.rounds), &mut |outcome| {
             eprintln!("  {outcome}");

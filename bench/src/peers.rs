@@ -17,6 +17,7 @@ use crate::wire::Wire;
 pub mod aklight;
 pub mod mosquitto;
 pub mod nats;
+pub mod rabbitmq;
 pub mod redis;
 mod resp;
 
@@ -146,6 +147,58 @@ pub trait Feed {
     ) -> anyhow::Result<usize>;
 }
 
+/// The name of the work queue. AKLight keeps a queue of this name in partition 0, whose leader [`Way::leader`] returns.
+pub const QUEUE: &str = "work";
+
+/// The number of messages that a client of a work queue sends or receives at a time.
+pub const BATCH: u64 = 1_000;
+
+/// The work queue of a measured system.
+pub trait Queue {
+    /// Prepares a new server, so that messages can be sent to the queue [`QUEUE`].
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn create(&self, server: SocketAddr) -> anyhow::Result<()>;
+
+    /// Creates the encoder and parser for a connection that sends messages. The only topic of `load` is [`QUEUE`].
+    fn sender(&self, load: &Arc<Load>) -> Box<dyn Publisher>;
+
+    /// Creates the encoder and parser for a connection that receives and finishes messages.
+    fn worker(&self) -> Box<dyn Worker>;
+}
+
+/// Encodes the requests of a connection that receives and finishes messages, and parses the answers.
+pub trait Worker {
+    /// Prepares a new connection, if the server asks for that.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn open(&self, _wire: &mut Wire) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Appends a request for `count` messages, at most [`BATCH`]. The request waits if the queue is empty.
+    fn request(&mut self, count: u64, out: &mut Vec<u8>);
+
+    /// Appends the requests that finish all messages received since the last call. There must be at least one.
+    fn finish(&mut self, out: &mut Vec<u8>);
+
+    /// Whether all requests are answered completely.
+    fn is_answered(&self) -> bool;
+
+    /// Parses the answers in `bytes`, and passes each message to `sink`. Returns the number of parsed bytes.
+    ///
+    /// # Errors
+    /// When the server refuses something.
+    fn take(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(Found<'_>),
+    ) -> anyhow::Result<usize>;
+}
+
 /// The server's durability setting: how safely a record must be stored before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -174,8 +227,8 @@ pub enum Wanted {
 pub struct Setup<'a> {
     /// The server's folder. It is either empty or holds the data from an earlier run of the server.
     pub dir: &'a Path,
-    /// The address for clients.
-    pub listen: SocketAddr,
+    /// The addresses of this server.
+    pub own: Member,
     /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub safety: Safety,
     /// Whether to configure the server for low latency and not for high throughput, if it has such a setting.
@@ -186,13 +239,15 @@ pub struct Setup<'a> {
     pub number: usize,
 }
 
-/// The addresses of one server of a cluster.
+/// The addresses of one server.
 #[derive(Debug, Clone, Copy)]
 pub struct Member {
     /// The address for clients.
     pub clients: SocketAddr,
     /// The address for the other servers.
     pub peers: SocketAddr,
+    /// The address for a further service: AKLight's HTTP, or the port mapper that RabbitMQ needs.
+    pub service: SocketAddr,
 }
 
 /// One way to use one of the measured systems, such as Redis with one stream for all topics.
@@ -211,6 +266,11 @@ pub trait Way: Sync {
     /// # Errors
     /// When the configuration cannot be written to the server's folder.
     fn command(&self, program: &Path, setup: &Setup<'_>) -> anyhow::Result<Command>;
+
+    /// Returns the command of a process that must run beside the server. That process is not measured.
+    fn companion(&self, _own: Member) -> Option<Command> {
+        None
+    }
 
     /// Sends a greeting on a new connection, and waits for the answer that shows that the server is ready.
     ///
@@ -248,6 +308,11 @@ pub trait Way: Sync {
     /// Creates the parser for a connection that reads records, or returns `None` if the server cannot deliver these
     /// records.
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>>;
+
+    /// Returns the driver for the system's work queue, if it has one.
+    fn queue(&self) -> Option<&dyn Queue> {
+        None
+    }
 }
 
 /// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
@@ -264,6 +329,7 @@ pub fn all(aklight: &Path, is_closed: bool) -> Vec<Box<dyn Way>> {
         Box::new(nats::Nats::Core),
         Box::new(mosquitto::Mosquitto::Qos0),
         Box::new(mosquitto::Mosquitto::Qos1),
+        Box::new(rabbitmq::RabbitMq),
     ]
 }
 

@@ -16,6 +16,11 @@ pub fn on_path(name: &str) -> Option<PathBuf> {
 
 /// Returns the version that a program prints, in one line.
 pub fn version(program: &Path) -> Option<String> {
+    // RabbitMQ's script would start a server. The name of its folder holds the version.
+    if program.ends_with("rabbitmq-server") {
+        let script = program.canonicalize().ok()?;
+        return Some(script.ancestors().nth(2)?.file_name()?.to_string_lossy().into_owned());
+    }
     // Mosquitto and collectd print their version only in their help. Mosquitto prints it first and exits with an error;
     // collectd prints it near the end.
     let tells_in_help = program.ends_with("mosquitto") || program.ends_with("collectd");

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::counts::Cost;
 use crate::disk::Sync;
 use crate::plan::{Outcome, Systems};
-use crate::rows::ROWS;
+use crate::rows;
 use crate::sizes::Sizes;
 use crate::tail::Tail;
 use machine::Machine;
@@ -72,7 +72,7 @@ pub fn write(
     let systems: Vec<_> = ways.chain(agents).collect();
     let results = Results::new(outcomes);
     let mut charts = Vec::new();
-    for row in ROWS.iter().filter(|row| results.has(row.key)) {
+    for row in rows::all().filter(|row| results.has(row.key)) {
         let is_line = row.key.starts_with("scale-");
         let drawn =
             if is_line { Some(line::draw(row, &results)) } else { chart::draw(row, &results) };

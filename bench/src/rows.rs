@@ -9,6 +9,10 @@
 //! The goals for reading back, for memory and for recovery assume two million stored records, as in the
 //! `full` run. The `quick` run stores only a tenth as many.
 
+mod queue;
+
+pub use queue::QUEUE_ROWS;
+
 use crate::peers::Safety;
 use crate::work::agent::Post;
 use crate::work::{
@@ -109,7 +113,12 @@ const NODE_EXPORTER: &str = "node exporter";
 /// The names of the systems that can push records to subscribers.
 const LIVE: &[&str] = &[OWN, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
 
-/// All rows, in the order of the report.
+/// Returns the rows of all scenarios, in the order of the report.
+pub fn all() -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().chain(QUEUE_ROWS)
+}
+
+/// The rows of the runs `quick` and `full`.
 pub const ROWS: &[Row] = &[
     row(
         "ingest-synced",

@@ -46,6 +46,7 @@ pub struct Fleet<'a> {
     dir: TempDir,
     members: Vec<Member>,
     children: Vec<Option<Child>>,
+    companions: Vec<Child>,
     _ports: Vec<Port>,
 }
 
@@ -65,9 +66,13 @@ impl<'a> Fleet<'a> {
             .program()
             .with_context(|| format!("{}: its server is not installed", way.name()))?;
         let dir = TempDir::with_prefix("aklight-bench-").context("creating a folder")?;
-        let ports = (0..2 * count).map(|_| Port::reserve()).collect::<Result<Vec<_>, _>>()?;
-        let member = |pair: &[Port]| Member { clients: pair[0].address, peers: pair[1].address };
-        let members = ports.chunks(2).map(member).collect();
+        let ports = (0..3 * count).map(|_| Port::reserve()).collect::<Result<Vec<_>, _>>()?;
+        let member = |of: &[Port]| Member {
+            clients: of[0].address,
+            peers: of[1].address,
+            service: of[2].address,
+        };
+        let members = ports.chunks(3).map(member).collect();
         let children = (0..count).map(|_| None).collect();
         let started_seconds = 0.0;
         let mut fleet = Self {
@@ -79,10 +84,15 @@ impl<'a> Fleet<'a> {
             dir,
             members,
             children,
+            companions: Vec::new(),
             _ports: ports,
         };
         let begin_ns = now_ns();
         for number in 0..count {
+            if let Some(command) = way.companion(fleet.members[number]) {
+                let log = File::create(fleet.dir.path().join(format!("companion-{number}.log")))?;
+                fleet.companions.push(spawn(command, log).context("starting a companion")?);
+            }
             fleet.spawn(number)?;
         }
         for number in 0..count {
@@ -140,6 +150,11 @@ impl<'a> Fleet<'a> {
         self.members[number].clients
     }
 
+    /// Returns the address on which a broker of AKLight serves HTTP.
+    pub fn http_address(&self, number: usize) -> SocketAddr {
+        self.members[number].service
+    }
+
     /// Returns the processor time that all servers have used so far.
     pub fn cpu(&self) -> Cpu {
         Cpu::of(&self.pids())
@@ -177,10 +192,9 @@ impl<'a> Fleet<'a> {
         let dir = self.data_dir(number);
         fs::create_dir_all(&dir)?;
         let members = if self.members.len() > 1 { self.members.as_slice() } else { &[] };
-        let listen = self.address(number);
         let setup = Setup {
             dir: &dir,
-            listen,
+            own: self.members[number],
             safety: self.safety,
             is_prompt: self.is_prompt,
             members,
@@ -217,7 +231,7 @@ impl<'a> Fleet<'a> {
 impl Drop for Fleet<'_> {
     fn drop(&mut self) {
         // SIGKILL is safe here, because the data is deleted with its folder anyway.
-        for mut child in self.children.drain(..).flatten() {
+        for mut child in self.children.drain(..).flatten().chain(self.companions.drain(..)) {
             if let Ok(pid) = i32::try_from(child.id()) {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }

@@ -27,6 +27,12 @@ pub struct Sizes {
     pub slow_seconds: f64,
     /// How long a monitoring agent (such as collectd) is measured in a round.
     pub agent_seconds: f64,
+    /// The number of messages that wait in a queue when their memory is measured.
+    pub waiting_messages: u64,
+    /// The number of clients that receive server-sent events.
+    pub sse_clients: usize,
+    /// How long these clients are measured, in seconds: once without and once with a client that does not read.
+    pub sse_seconds: u64,
     /// Whether to include the measurements that take too long for the quick run.
     pub is_full: bool,
     /// The number of rounds, unless the command line sets it.
@@ -46,6 +52,9 @@ impl Sizes {
         live_seconds: 1,
         slow_seconds: 1.5,
         agent_seconds: 8.0,
+        waiting_messages: 2_000_000,
+        sse_clients: 10_000,
+        sse_seconds: 3,
         is_full: false,
         rounds: 3,
     };
@@ -59,6 +68,8 @@ impl Sizes {
         live_seconds: 60,
         slow_seconds: 20.0,
         agent_seconds: 20.0,
+        waiting_messages: 4_000_000,
+        sse_seconds: 20,
         is_full: true,
         rounds: 7,
         ..Self::QUICK

@@ -74,6 +74,8 @@ pub struct Memory {
     pub now: u64,
     /// The maximum resident memory since the start of the process.
     pub peak: u64,
+    /// The part of the current resident memory that is not mapped from files: mainly the heap.
+    pub anonymous: u64,
 }
 
 impl Memory {
@@ -84,6 +86,7 @@ impl Memory {
             Self {
                 now: sum.now + kilobytes(&text, "VmRSS:"),
                 peak: sum.peak + kilobytes(&text, "VmHWM:"),
+                anonymous: sum.anonymous + kilobytes(&text, "RssAnon:"),
             }
         })
     }

@@ -9,10 +9,13 @@ pub mod footprint;
 pub mod ingest;
 pub mod kill;
 pub mod live;
+pub mod queue;
 pub mod readback;
 pub mod scaling;
 pub mod single;
 pub mod slow;
+pub mod sqs;
+pub mod sse;
 
 use std::sync::Arc;
 
@@ -106,6 +109,8 @@ pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measure {
 pub const SERVER_CPU: &str = "server CPU a record";
 /// The name of the figure for the bench's processor time.
 pub const CLIENT_CPU: &str = "client CPU a record";
+/// The name of the server's processor time in rows that show it on a line of its own, because it has a goal.
+pub const MESSAGE_CPU: &str = "CPU a message";
 /// The name under which the server's peak memory use is reported.
 pub const PEAK_MEMORY: &str = "peak memory";
 

@@ -19,7 +19,7 @@ use aklight_bench::peers::aklight::{Aklight, Kind};
 use aklight_bench::peers::{Safety, Share, Wanted, Way};
 use aklight_bench::plan::{Outcome, Systems, run_row};
 use aklight_bench::receive::Receiver;
-use aklight_bench::rows::ROWS;
+use aklight_bench::rows;
 use aklight_bench::server::Fleet;
 use aklight_bench::sizes::Sizes;
 use aklight_bench::tail::{self, Plan};
@@ -36,6 +36,10 @@ const SIZES: Sizes = Sizes {
     stored_records: RECORDS,
     slow_seconds: 0.3,
     agent_seconds: 1.0,
+    single_seconds: 0.1,
+    waiting_messages: RECORDS,
+    sse_clients: 20,
+    sse_seconds: 1,
     ..Sizes::QUICK
 };
 
@@ -60,7 +64,7 @@ fn aklight(kind: Kind) -> Aklight {
 
 /// Runs the benchmark `key` (a row of the report) once against AKLight, and returns the results.
 fn outcomes(key: &str) -> Vec<Outcome> {
-    let row = ROWS.iter().find(|row| row.key == key).expect("a row of that name");
+    let row = rows::all().find(|row| row.key == key).expect("a row of that name");
     let (own, cumulative) = (aklight(Kind::Own), aklight(Kind::Cumulative));
     let agent = Agent::Producer(aklight(Kind::Own));
     let systems = Systems { ways: vec![&own, &cumulative], agents: vec![&agent] };
@@ -140,6 +144,29 @@ fn a_slow_subscriber_is_brought_what_it_missed() {
 fn the_producer_is_measured_at_its_work() {
     let agent = &outcomes("agent")[0];
     assert!(figure(agent, "memory, PSS") > 0.1 && figure(agent, "CPU") > 0.0);
+}
+
+#[test]
+fn a_queue_hands_out_what_was_sent() {
+    for (row, name) in [
+        ("queue-send", "messages"),
+        ("queue-receive", "messages"),
+        ("queue-cluster-follower", "finished"),
+        ("queue-single", "p50"),
+        ("queue-memory-groups", "memory"),
+    ] {
+        assert!(figure(&outcomes(row)[0], name) > 0.0, "{row}");
+    }
+}
+
+#[test]
+fn every_client_gets_every_event() {
+    assert!(figure(&outcomes("sse")[0], "late, p50") > 0.0);
+}
+
+#[test]
+fn sqs_hands_out_what_was_sent() {
+    assert!(figure(&outcomes("sqs")[0], "requests a core") > 0.0);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod feed;
 mod login;
 mod publisher;
+mod queue;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,9 @@ use memchr::{memchr, memmem};
 
 pub use feed::{Fetching, Subscription};
 pub use publisher::AklightPublisher;
+pub use queue::QueueSender;
 
-use super::{Feed, Publisher, Safety, Setup, Share, StoredAt, Wanted, Way};
+use super::{Feed, Publisher, Queue, Safety, Setup, Share, StoredAt, Wanted, Way};
 use crate::load::Load;
 use crate::wire::Wire;
 
@@ -108,8 +110,9 @@ impl Way for Aklight {
         let mut command = Command::new(program);
         without_own_settings(&mut command);
         command.arg("broker").arg("--data-dir").arg(setup.dir);
-        command.arg("--listen").arg(setup.listen.to_string());
-        command.args(["--listen-http", "127.0.0.1:0", "--log-level", "warn", "--fsync"]);
+        command.arg("--listen").arg(setup.own.clients.to_string());
+        command.arg("--listen-http").arg(setup.own.service.to_string());
+        command.args(["--log-level", "warn", "--fsync"]);
         command.arg(match setup.safety {
             Safety::Synced => "always",
             Safety::Cached => "interval",
@@ -186,6 +189,10 @@ impl Way for Aklight {
 
     fn place<'a>(&self, head: &'a [u8]) -> Option<(StoredAt, &'a [u8])> {
         feed::place(head)
+    }
+
+    fn queue(&self) -> Option<&dyn Queue> {
+        Some(self)
     }
 
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>> {

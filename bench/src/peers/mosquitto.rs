@@ -53,8 +53,8 @@ impl Way for Mosquitto {
             "listener {} {}\nallow_anonymous true\npersistence true\npersistence_location {}/\n\
              max_queued_messages 0\nmax_inflight_messages 0\nset_tcp_nodelay {}\n\
              log_type error\n{}",
-            setup.listen.port(),
-            setup.listen.ip(),
+            setup.own.clients.port(),
+            setup.own.clients.ip(),
             setup.dir.display(),
             setup.is_prompt,
             // When started as root, Mosquitto switches by default to another user, who cannot write to this

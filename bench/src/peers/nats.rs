@@ -6,6 +6,8 @@
 //! Versions before 2.10 offer no other mode. Stored records are read by a push consumer without
 //! acknowledgements, because that is the fastest method here.
 
+mod queue;
+
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use memchr::{memchr, memmem};
 
-use super::{Feed, Found, Publisher, Setup, Share, Taken, Wanted, Way};
+use super::{Feed, Found, Publisher, Queue, Setup, Share, Taken, Wanted, Way};
 use crate::load::Load;
 use crate::programs::on_path;
 use crate::wire::Wire;
@@ -79,8 +81,8 @@ impl Way for Nats {
 
     fn command(&self, program: &Path, setup: &Setup<'_>) -> anyhow::Result<Command> {
         let mut command = Command::new(program);
-        command.arg("--addr").arg(setup.listen.ip().to_string());
-        command.arg("--port").arg(setup.listen.port().to_string());
+        command.arg("--addr").arg(setup.own.clients.ip().to_string());
+        command.arg("--port").arg(setup.own.clients.port().to_string());
         command.arg("--jetstream").arg("--store_dir").arg(setup.dir);
         if let Some(own) = setup.members.get(setup.number) {
             let routes = setup.members.iter().map(|m| format!("nats://{}", m.peers));
@@ -138,6 +140,10 @@ impl Way for Nats {
 
     fn publisher(&self, load: &Arc<Load>, share: Share) -> Box<dyn Publisher> {
         Box::new(NatsPublisher::new(load, share, *self))
+    }
+
+    fn queue(&self) -> Option<&dyn Queue> {
+        (*self == Self::JetStream).then_some(self)
     }
 
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>> {
@@ -212,8 +218,8 @@ fn request(wire: &mut Wire, subject: &str, body: &str) -> anyhow::Result<Vec<u8>
 /// A protocol message from the server.
 #[derive(Debug, PartialEq, Eq)]
 enum Said<'a> {
-    /// A message for one of the client's subscriptions.
-    Message { subscription: &'a [u8], body: &'a [u8] },
+    /// A message for one of the client's subscriptions. `reply` is the subject for an answer, if it has one.
+    Message { subscription: &'a [u8], reply: &'a [u8], body: &'a [u8] },
     /// The server checks that the client is alive.
     Ping,
     /// The server has processed everything before the client's PING.
@@ -264,9 +270,12 @@ fn message<'a>(
     let (_, total) = last_word(line)?;
     let total = number(total)?;
     let Some(whole) = bytes.get(head..head + total + 2) else { return Ok(None) };
-    let subscription = line.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+    let mut words = line.split(|byte| *byte == b' ');
+    let subscription = words.nth(1).unwrap_or_default();
+    // The line ends with one length, or with two if the message has headers.
+    let reply = words.nth_back(1 + usize::from(skip > 0)).unwrap_or_default();
     let body = whole.get(skip..total).context("headers longer than their message")?;
-    Ok(Some((Said::Message { subscription, body }, head + total + 2)))
+    Ok(Some((Said::Message { subscription, reply, body }, head + total + 2)))
 }
 
 fn last_word(line: &[u8]) -> anyhow::Result<(&[u8], &[u8])> {
@@ -403,7 +412,7 @@ impl Feed for NatsFeed {
         let mut consumed = 0;
         while let Some((said, length)) = said(&bytes[consumed..])? {
             match said {
-                Said::Message { subscription: b"1", body } => sink(Found::bare(body)),
+                Said::Message { subscription: b"1", body, .. } => sink(Found::bare(body)),
                 Said::Message { body, .. } => {
                     ensure!(!is_refused(body), "it creates no consumer: {}", body.escape_ascii());
                     self.ready = true;

@@ -6,6 +6,8 @@
 //! read directly. With one stream for all topics, a reader can wait for records of any topic
 //! (`XREAD BLOCK`), and each entry has a field that holds its topic.
 
+mod queue;
+
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +16,7 @@ use std::sync::Arc;
 use anyhow::{bail, ensure};
 
 use super::resp::{Token, bulk, command, token};
-use super::{Feed, Found, Publisher, Safety, Setup, Share, Taken, Wanted, Way};
+use super::{Feed, Found, Publisher, Queue, Safety, Setup, Share, Taken, Wanted, Way};
 use crate::load::Load;
 use crate::programs::on_path;
 use crate::wire::Wire;
@@ -58,8 +60,8 @@ impl Way for Redis {
 
     fn command(&self, program: &Path, setup: &Setup<'_>) -> anyhow::Result<Command> {
         let mut command = Command::new(program);
-        command.arg("--bind").arg(setup.listen.ip().to_string());
-        command.arg("--port").arg(setup.listen.port().to_string());
+        command.arg("--bind").arg(setup.own.clients.ip().to_string());
+        command.arg("--port").arg(setup.own.clients.port().to_string());
         command.arg("--dir").arg(setup.dir);
         command.args(["--daemonize", "no", "--save", "", "--appendonly", "yes", "--appendfsync"]);
         command.arg(match setup.safety {
@@ -75,6 +77,10 @@ impl Way for Redis {
 
     fn publisher(&self, load: &Arc<Load>, share: Share) -> Box<dyn Publisher> {
         Box::new(RedisPublisher::new(load, share, *self))
+    }
+
+    fn queue(&self) -> Option<&dyn Queue> {
+        (*self == Self::Streams).then_some(self)
     }
 
     fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>> {

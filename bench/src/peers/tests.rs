@@ -1,6 +1,8 @@
 //! Tests that each protocol parser returns the same result whether an answer arrives all at once,
 //! in pieces of seven bytes, or byte by byte.
 
+mod queue;
+
 use std::path::Path;
 use std::sync::Arc;
 

@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn every_goal_is_of_a_system_in_its_row() {
-        for row in ROWS {
+        for row in crate::rows::all() {
             for goal in row.goals {
                 assert!(row.systems.contains(&goal.system), "{}", row.key);
                 if let Target::Times(_, other) = goal.target {

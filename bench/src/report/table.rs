@@ -6,13 +6,17 @@ use super::System;
 use super::machine::Machine;
 use super::number::shown;
 use super::results::Results;
-use crate::rows::{Goal, ROWS, Row, Target, Work};
+use crate::peers::BATCH;
+use crate::rows::{Goal, QUEUE_ROWS, ROWS, Row, Target, Work};
 use crate::sizes::Sizes;
 use crate::work::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit, float};
 
 /// The columns of the table that compares servers. A system is shown in the column whose title is a prefix of the
 /// system's name.
 const PEERS: [&str; 4] = ["aklight", "redis", "nats", "mosquitto"];
+
+/// The columns of the table that compares work queues.
+const QUEUES: [&str; 4] = ["aklight", "redis", "nats", "rabbitmq"];
 
 /// The columns of the table that compares monitoring agents.
 const AGENTS: [&str; 3] = ["aklight", "collectd", "node exporter"];
@@ -26,13 +30,17 @@ pub fn write(
     charts: &[(&str, String)],
 ) -> String {
     let mut out = String::from("# AKLight compared with its peers\n\n");
-    // Writing to a String cannot fail, here and below.
-    let _ = head(&mut out, machine, systems, sizes);
     let (agents, servers): (Vec<_>, Vec<_>) = ROWS
         .iter()
         .filter(|row| results.has(row.key))
         .partition(|row| matches!(row.work, Work::Agents(_)));
-    for (rows, peers) in [(servers, &PEERS[..]), (agents, &AGENTS)] {
+    let queues: Vec<_> = QUEUE_ROWS.iter().filter(|row| results.has(row.key)).collect();
+    let loads = [(&servers, topics_load(sizes)), (&queues, queue_load(sizes))];
+    let load: String =
+        loads.into_iter().filter(|(rows, _)| !rows.is_empty()).map(|(_, text)| text).collect();
+    // Writing to a String cannot fail, here and below.
+    let _ = head(&mut out, machine, systems, &load);
+    for (rows, peers) in [(servers, &PEERS[..]), (agents, &AGENTS), (queues, &QUEUES)] {
         let _ = table(&mut out, &rows, peers, results);
     }
     for (title, file) in charts {
@@ -49,19 +57,35 @@ pub fn write(
     out
 }
 
-fn head(
-    out: &mut String,
-    machine: &Machine,
-    systems: &[System],
-    sizes: &Sizes,
-) -> std::fmt::Result {
+fn topics_load(sizes: &Sizes) -> String {
+    format!(
+        " Payloads have {} bytes. Records go to {} topics in turn, over one connection, \
+         with at most {} unacknowledged. The rows that read records back, or measure memory, disk \
+         and recovery, use {} stored records; their goals apply to 2,000,000.",
+        sizes.payload_bytes,
+        sizes.topics,
+        sizes.window,
+        shown(float(sizes.stored_records))
+    )
+}
+
+fn queue_load(sizes: &Sizes) -> String {
+    format!(
+        " The messages of a queue have {} bytes, and are sent and received in batches of {} over \
+         one connection. NATS does not sync them, and RabbitMQ does not confirm that a message is \
+         finished. Events go to {} clients.",
+        sizes.payload_bytes,
+        shown(float(BATCH)),
+        shown(float(sizes.sse_clients as u64))
+    )
+}
+
+fn head(out: &mut String, machine: &Machine, systems: &[System], load: &str) -> std::fmt::Result {
     writeln!(
         out,
         "The machine has {} cores of {} and runs Linux {}. Its load average at the end was {}. \
          fdatasync of 4 KiB takes {} µs (p50) and {} µs (p99). Clients and servers share the \
-         machine. Payloads have {} bytes. Records go to {} topics in turn, over one connection, \
-         with at most {} unacknowledged. The rows that read records back, or measure memory, disk \
-         and recovery, use {} stored records; their goals apply to 2,000,000.\n\n\
+         machine.{load}\n\n\
          A cell shows the median of the rounds [minimum–maximum]. Below it are the processor time \
          per record (server + client) and the server's peak memory. Ratios are computed within \
          each round. Results of different runs cannot be compared.\n",
@@ -71,10 +95,6 @@ fn head(
         machine.load,
         shown(machine.sync.p50_us),
         shown(machine.sync.p99_us),
-        sizes.payload_bytes,
-        sizes.topics,
-        sizes.window,
-        shown(float(sizes.stored_records))
     )?;
     for system in systems {
         match &system.version {

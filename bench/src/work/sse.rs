@@ -1,0 +1,205 @@
+//! Measures many clients of AKLight's server-sent events. Each receives an event of 1 KB every second.
+//!
+//! They are measured twice: alone, and beside a client that does not read. At this rate, the buffers of that client's
+//! socket would last for an hour. So it asks for a backlog of older records too, which fills them at once.
+//! Afterwards it reads again, and must receive every record.
+//!
+//! An event's lateness is the time from sending its record until a client has read it. One thread reads for all
+//! clients.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use hdrhistogram::Histogram;
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::{Measure, Stage, Unit, float, measure};
+use crate::clock::{SECOND_NS, now_ns, seconds_since};
+use crate::drive::{Sender, histogram, pipelined};
+use crate::http::Events;
+use crate::load::Load;
+use crate::peers::{BATCH, Share};
+
+/// The size of an event's payload.
+const EVENT_BYTES: usize = 1_000;
+
+/// The number of older records for the client that does not read. Linux buffers about 4 MiB for a socket by default.
+const BACKLOG: u64 = 6_000;
+
+/// How long the bench waits for events that are due.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// How long the bench waits for events before it checks whether a record is to be sent, in milliseconds.
+const TICK_MS: u8 = 5;
+
+/// The maximum numbers of bytes of one read, and of clients that are read between two such checks.
+const READ_BYTES: usize = 16 << 10;
+const READY_MAX: usize = 256;
+
+/// A connection that receives events.
+struct Client {
+    socket: TcpStream,
+    events: Events,
+    records: u64,
+    // The sum of the serial numbers of these records.
+    sum: u64,
+}
+
+impl Client {
+    fn connect(server: SocketAddr, pattern: &str, buffer: &mut [u8]) -> anyhow::Result<Self> {
+        let mut socket = TcpStream::connect(server)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        // A closed connection then frees its port at once. Otherwise three rounds would use up the machine's ports.
+        setsockopt(&socket, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
+        let request =
+            format!("GET /messages/messages/topic/{pattern} HTTP/1.1\r\nHost: {server}\r\n\r\n");
+        socket.write_all(request.as_bytes())?;
+        let mut client = Self { socket, events: Events::default(), records: 0, sum: 0 };
+        while !client.events.has_begun {
+            client.read(buffer, &mut |_| {})?;
+        }
+        Ok(client)
+    }
+
+    fn read(&mut self, buffer: &mut [u8], sink: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
+        let came = self.socket.read(buffer).context("reading events")?;
+        ensure!(came > 0, "the broker closed a stream");
+        self.events.take(&buffer[..came], &mut |number| {
+            self.records += 1;
+            self.sum += number;
+            sink(number);
+        })
+    }
+}
+
+/// The sender and the clients that read. Client `n` receives the topic `n mod topics`.
+struct Audience {
+    sender: Sender,
+    topics: u64,
+    clients: Vec<Client>,
+    epoll: Epoll,
+    buffer: Vec<u8>,
+}
+
+impl Audience {
+    fn gather(
+        sender: Sender,
+        load: &Load,
+        server: SocketAddr,
+        count: usize,
+    ) -> anyhow::Result<Self> {
+        let (epoll, mut buffer) =
+            (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?, vec![0; READ_BYTES]);
+        let mut clients = Vec::with_capacity(count);
+        for number in 0..count as u64 {
+            let topic = str::from_utf8(load.topic(load.topic_of(number)))?;
+            let client = Client::connect(server, topic, &mut buffer)
+                .with_context(|| format!("connecting client {number}; see `ulimit -Hn`"))?;
+            epoll.add(&client.socket, EpollEvent::new(EpollFlags::EPOLLIN, number))?;
+            clients.push(client);
+        }
+        Ok(Self { sender, topics: load.topics() as u64, clients, epoll, buffer })
+    }
+
+    /// Sends a record to each topic every second, and waits until all are received. Returns the lateness of the events.
+    fn run(&mut self, seconds: u64) -> anyhow::Result<Histogram<u64>> {
+        let Self { sender, topics, clients, epoll, buffer } = self;
+        let (first, records, events) =
+            (sender.sent(), seconds * *topics, seconds * clients.len() as u64);
+        let (mut late, mut sent_ns) = (histogram()?, Vec::new());
+        let mut ready = [EpollEvent::empty(); READY_MAX];
+        let begin_ns = now_ns();
+        while late.len() < events || seconds_since(begin_ns) < float(seconds) {
+            let is_patient = seconds_since(begin_ns) < float(seconds + PATIENCE.as_secs());
+            ensure!(is_patient, "the clients received {} of {events} events", late.len());
+            let now = now_ns();
+            let due = records.min(1 + (now - begin_ns) * *topics / SECOND_NS);
+            while sender.sent() < first + due {
+                sender.publish();
+                sent_ns.push(now);
+            }
+            sender.flush()?;
+            sender.receive()?;
+            let count = epoll.wait(&mut ready, TICK_MS)?;
+            for event in &ready[..count] {
+                clients[usize::try_from(event.data())?].read(buffer, &mut |number| {
+                    let sent = number.checked_sub(first).and_then(|at| sent_ns.get(at as usize));
+                    // A record from another run is not counted here. The check of the sums finds it.
+                    if let Some(sent) = sent {
+                        late.saturating_record(now_ns() - sent);
+                    }
+                })?;
+            }
+        }
+        Ok(late)
+    }
+
+    /// Checks that each client has received each record of its topic once.
+    fn check(&self) -> anyhow::Result<()> {
+        let mut due = vec![(0, 0); usize::try_from(self.topics)?];
+        for number in BACKLOG..self.sender.sent() {
+            let (records, sum) = &mut due[usize::try_from(number % self.topics)?];
+            (*records, *sum) = (*records + 1, *sum + number);
+        }
+        let mut pairs = self.clients.iter().zip(due.iter().cycle());
+        let is_whole = pairs.all(|(client, due)| (client.records, client.sum) == *due);
+        ensure!(is_whole, "not every event was received exactly once");
+        Ok(())
+    }
+}
+
+/// Measures clients that all receive the same topic.
+///
+/// # Errors
+/// When the broker fails, or the machine allows too few connections.
+pub fn one_topic(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
+    with(stage, 1)
+}
+
+/// Measures clients that each receive a topic of their own.
+///
+/// # Errors
+/// When the broker fails, or the machine allows too few connections.
+pub fn own_topics(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
+    with(stage, stage.sizes.sse_clients)
+}
+
+fn with(stage: &Stage<'_>, topics: usize) -> anyhow::Result<Vec<Measure>> {
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+    let (fleet, load) = (stage.start(1)?, Arc::new(Load::new(topics, EVENT_BYTES)?));
+    let mut sender = Sender::connect(fleet.address(0), stage.way.publisher(&load, Share::WHOLE))?;
+    pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH, f64::INFINITY)?;
+    let server = fleet.http_address(0);
+    let mut audience = Audience::gather(sender, &load, server, stage.sizes.sse_clients)?;
+
+    let before = fleet.cpu();
+    let alone = audience.run(stage.sizes.sse_seconds)?;
+    let cpu_seconds = fleet.cpu().seconds_since(&before);
+    let mut stalled = Client::connect(server, "metrics/%23?from=start", &mut audience.buffer)?;
+    let beside = audience.run(stage.sizes.sse_seconds)?;
+    let memory = fleet.memory();
+
+    audience.check()?;
+    let sent = audience.sender.sent();
+    while stalled.records < sent {
+        stalled.read(&mut audience.buffer, &mut |_| {}).context("the client that had stopped")?;
+    }
+    ensure!(stalled.sum == sent * (sent - 1) / 2, "the client that had stopped got wrong records");
+    let late = |name, of: &Histogram<u64>, quantile| {
+        measure(name, float(of.value_at_quantile(quantile)) / 1e6, Unit::Millis)
+    };
+    Ok(vec![
+        measure("memory", float(memory.peak) / 1e6, Unit::Megabytes),
+        measure("CPU an event", cpu_seconds * 1e6 / float(alone.len()), Unit::Micros),
+        late("late, p50", &alone, 0.5),
+        late("late, p99", &alone, 0.99),
+        late("late if one stops, p50", &beside, 0.5),
+        late("late if one stops, p99", &beside, 0.99),
+    ])
+}
