@@ -262,17 +262,19 @@ impl World {
 
     fn start_clients(&self, stage: &watch::Sender<Stage>, progress: &Arc<Progress>) {
         let kit = |name: String| self.kit(&name, stage, progress);
-        for number in 0..4 {
+        // A run with queues needs other clients only to put records between its messages. More would double its time.
+        let (producers, consumers, readers) = if self.has_queues { (1, 1, 1) } else { (4, 4, 2) };
+        for number in 0..producers {
             progress.producing.fetch_add(1, Ordering::Relaxed);
             let producer = Producer { number, once: number % 2 == 0 };
             self.clients.spawn(client::produce(producer, kit(format!("producer {number}"))));
         }
         let wants = [None, Some(vec![1]), Some(vec![0, 2]), None];
-        for (number, topics) in (0..).zip(wants) {
+        for (number, topics) in (0..consumers).zip(wants) {
             let consumer = Consumer { number, topics, persistent: number < 3 };
             self.clients.spawn(client::consume(consumer, kit(format!("consumer {number}"))));
         }
-        for number in 0..2 {
+        for number in 0..readers {
             self.clients.spawn(client::read(kit(format!("reader {number}"))));
         }
     }
