@@ -16,8 +16,10 @@ const POINT_BYTES: usize = 25;
 
 /// A position in the log: an entry, and the offset directly after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Point {
+pub struct Point {
+    /// The entry's term.
     pub term: Term,
+    /// The entry's index.
     pub index: RaftIndex,
     /// The offset after the entry's last record.
     pub end_offset: Offset,

@@ -33,12 +33,13 @@
 //! **Damaged bytes between two consecutive entries** are a hole without missing entries. They are removed even if no
 //! entries are given.
 //!
-//! This module does not fetch the entries, fill a part of a hole, or mend a hole that reaches across a purge. In the
-//! last case the purged entries no longer exist anywhere, and this broker's copy must be built anew.
+//! This module does not fetch the entries, or fill a part of a hole. If the other copies have purged the entries of a
+//! hole, [`begin_after`] purges them here too.
 
 mod fit;
 mod holes;
 mod patch;
+mod start;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,7 @@ use crate::segment::{Segment, SegmentName, sidecar_path};
 use fit::{Fit, fit, nothing_in};
 use holes::{Hole, first_index, holes_of};
 use patch::{Insert, Written};
+pub use start::begin_after;
 
 /// The result of [`mend`]: the damage that was repaired, and the damage that remains because no entries were
 /// given for it.
@@ -155,7 +157,7 @@ pub fn mend(
     runs: &[Vec<Batch>],
     committed: RaftIndex,
 ) -> Result<MendReport, MendError> {
-    let found = recover_unbelieving(disk, dir)?;
+    let mut found = recover_unbelieving(disk, dir)?;
     let holes = holes_of(&found);
     let mut fits: Vec<Fit<'_>> = Vec::new();
     for run in runs {
@@ -194,15 +196,15 @@ pub fn mend(
     };
     if let Some(last) = end.and_then(|end| end.run.last()).map(|batch| batch.header) {
         let point = Point { term: last.term, index: last.index, end_offset: last.end_offset() };
-        note_end(dir, found, point)?;
+        note_end(dir, &mut found, point)?;
     }
     Ok(report)
 }
 
 /// Records in the file `committed` that `end` is the last acknowledged entry. The next open compares the log's last
 /// entry with this value, to detect whether entries are missing at the end.
-fn note_end(dir: &Path, found: Recovered, end: Point) -> Result<(), MendError> {
-    let Recovered { mut hint_slots, mut hint, .. } = found;
+fn note_end(dir: &Path, found: &mut Recovered, end: Point) -> Result<(), MendError> {
+    let Recovered { hint_slots, hint, .. } = found;
     hint.acknowledged = Some(end);
     hint_slots
         .write(&hint.encode())

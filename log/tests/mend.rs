@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, Damage, HEADER_BYTES, Log, LogOptions, LostEnd, MemoryDisk, MendError, MendReport, mend,
-    verify,
+    Batch, Damage, HEADER_BYTES, Log, LogOptions, LostEnd, MemoryDisk, MendError, MendReport,
+    Point, begin_after, mend, verify,
 };
 use support::*;
 
@@ -773,4 +773,44 @@ fn a_real_disk_is_mended_too() {
     let (log, report) = open_real(dir.path(), small_segments());
     assert!(report.is_clean(), "{report:?}");
     assert_eq!(read_good(&log), read_good(&healthy));
+}
+
+#[test]
+fn a_log_begins_after_the_purge_of_another_copy_in_spite_of_a_crash_at_any_step() {
+    let (disk, healthy) = filled();
+    disk.flip_bit(&segment_paths(&disk)[0], 8 * 300);
+    // The other copy continues beyond this log, and may have purged beyond it too.
+    let other = replaced_from(&healthy, 20, 6, 5);
+    let (start, mut steps) = (disk.crash(0), 0);
+    for upto in 5..other.len() - 1 {
+        let last = other[upto].header;
+        let purged = Point { term: last.term, index: last.index, end_offset: last.end_offset() };
+        let (kept, what) = (&other[upto + 1..], format!("up to {upto}"));
+        for step in 0.. {
+            let trial = start.kill();
+            trial.stop_after(step);
+            let result = begin_after(&trial, dir(), purged, b"state");
+            let after = trial.crash(steps);
+            steps += 1;
+            if lacks(&after).left.first().is_some_and(|hole| hole.from_index <= purged.index) {
+                assert!(result.is_err(), "{what}");
+                begin_after(&after, dir(), purged, b"state").expect("it is repeated");
+            }
+            let found = lacks(&after);
+            assert_eq!(found.left.is_empty(), upto >= 19, "{what}, step {step}: {found:?}");
+            mend_with(&after, &runs_for(&found, kept)).expect("the hole is filled");
+            let (log, report) = open(&after, small_segments());
+            assert!(report.is_clean() && report.lost_end.is_none(), "{what}, {step}: {report:?}");
+            let checkpoint = log.read_checkpoint().expect("it is read");
+            assert_eq!(checkpoint, Some((purged.index, b"state".to_vec())), "{what}, step {step}");
+            let read = read_good(&log);
+            assert_eq!(read, kept[..read.len()], "{what}, step {step}");
+            assert!(upto + 1 + read.len() >= 20, "{what}, step {step}: entries are lost");
+            log.close();
+            if result.is_ok() {
+                break;
+            }
+        }
+    }
+    assert!(steps > 200, "{steps}");
 }

@@ -6,14 +6,14 @@
 //! with the reason, which appears in the sender's log. Only the messages with which a broker joins (Hello, Form) are
 //! accepted from brokers that are not members.
 //!
-//! Brokers do not log in to each other yet. The cluster's id takes the place of a password: it has 128 random bits, and
-//! every message contains it. The id is sent only to members and to brokers that are expected to join. All other
-//! brokers, and people, see only [`super::short_name`].
+//! Brokers without a secret do not log in to each other. The cluster's id then takes the place of a password: it has 128
+//! random bits, and every message contains it. The id is sent only to members and to brokers that are expected to
+//! join. All other brokers, and people, see only [`super::short_name`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::BrokerId;
+use aklight_common::{BrokerId, RaftIndex};
 use aklight_log::Log;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -25,6 +25,7 @@ use super::faults::{Fault, Faults};
 use super::hello::{Joining, Known};
 use super::messages::{EntriesWanted, MoveLeader, from_json, to_json};
 use super::pulse::{BrokerStatus, Pulse};
+use crate::message::{checked, put_bytes, seal};
 use crate::partition::{Partition, Partitions};
 use crate::queues;
 use crate::replication::{
@@ -253,6 +254,13 @@ impl Door {
             }
             Kind::Fault => self.break_or_mend(&message.body),
             Kind::Entries => self.entries(id, &message.body),
+            Kind::Purged => {
+                let EntriesWanted { from, .. } = from_json(&message.body)?;
+                let snapshot = self.group(id)?.snapshot_for(RaftIndex(from)).await?;
+                let mut answer = checked(8 + snapshot.len());
+                put_bytes(&mut answer, &snapshot);
+                Ok(seal(answer))
+            }
             Kind::Status => {
                 let pulse = self.rooms.read().pulse.clone();
                 let pulse = pulse

@@ -9,8 +9,8 @@
 //! fetched too, because it shows whether the two logs are the same up to there. The entries are written into
 //! the hole, and the log is opened again. The damaged bytes are kept in a separate file as evidence.
 //!
-//! Not supported: a hole whose entries no broker keeps any more. A broker with such a hole must be replaced by a broker
-//! with a new id (`aklight cluster replace`).
+//! Retention may have deleted the entries of a hole on the other brokers. This copy then takes over the snapshot of one
+//! of them, and deletes those entries too.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,12 +18,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex};
-use aklight_log::{Batch, Damage, Disk, LostEnd, MendError, MendReport};
+use aklight_log::{Batch, Damage, Disk, LostEnd, MendError, MendReport, Point};
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::messages::{EntriesWanted, to_json};
 use crate::events::Events;
-use crate::replication::{GroupId, Kind, PeerError, Peers, decode_entries, off_the_runtime};
+use crate::message::{get_bytes, open};
+use crate::replication::{
+    GroupId, Kind, PeerError, Peers, decode_entries, end_of_snapshot, off_the_runtime,
+};
 
 /// How long to wait for one reply, which may hold some MiB from another broker's disk.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
@@ -98,6 +102,12 @@ impl Mender<'_> {
                 }
                 Err(why) => why,
             };
+            if self.skip_purged(id, dir, &self.wanted(&lacking, &lacking.left[0], in_front)).await?
+            {
+                (in_front, useless) = (1, None);
+                lacking = self.write(dir, Vec::new()).await?;
+                continue;
+            }
             let now = Instant::now();
             if told_at.is_none_or(|at| now.duration_since(at) >= TELL_EVERY) {
                 told_at = Some(now);
@@ -139,11 +149,55 @@ impl Mender<'_> {
         }
     }
 
+    /// Looks for a broker that has purged the first wanted entry. If one is found, this log is purged as far as that
+    /// broker's, and the result is true.
+    async fn skip_purged(
+        &self,
+        id: GroupId,
+        dir: &Path,
+        wanted: &Wanted<'_>,
+    ) -> Result<bool, MendError> {
+        for peer in self.peers.others() {
+            let Some((last, state)) = self.snapshot_of(peer.id, id, wanted).await else { continue };
+            self.on_disk(dir, move |disk, dir| aklight_log::begin_after(disk, dir, last, &state))
+                .await?;
+            let text = format!(
+                "{id} now starts at offset {}, as on broker {}, whose retention has deleted the damaged records",
+                last.end_offset, peer.id
+            );
+            self.events.info("mend", text);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Asks `peer` for a snapshot that covers the first wanted entry. Returns it with its last entry.
+    async fn snapshot_of(
+        &self,
+        peer: BrokerId,
+        id: GroupId,
+        wanted: &Wanted<'_>,
+    ) -> Option<(Point, Bytes)> {
+        let body = to_json(&EntriesWanted { from: wanted.from, to: wanted.end() }).ok()?;
+        let answer = self.peers.call(peer, id, Kind::Purged, body, ANSWER_WAIT).await.ok()?;
+        let state = get_bytes(&mut open(answer).ok()?).ok()?;
+        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= wanted.from)?;
+        Some((last, state))
+    }
+
     async fn write(&self, dir: &Path, runs: Vec<Vec<Batch>>) -> Result<MendReport, MendError> {
-        let (disk, dir, committed) = (self.disk.clone(), dir.to_owned(), self.committed);
-        // `off_the_runtime` expects an `io::Result`, so the result of the repair is wrapped in another `Ok`.
-        let work = move || Ok(aklight_log::mend(&*disk, &dir, &runs, committed));
-        let done = off_the_runtime(work).await;
+        let committed = self.committed;
+        self.on_disk(dir, move |disk, dir| aklight_log::mend(disk, dir, &runs, committed)).await
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        dir: &Path,
+        work: impl FnOnce(&dyn Disk, &Path) -> Result<T, MendError> + Send + 'static,
+    ) -> Result<T, MendError> {
+        let (disk, dir) = (self.disk.clone(), dir.to_owned());
+        // `off_the_runtime` expects an `io::Result`, so the result of the work is wrapped in another `Ok`.
+        let done = off_the_runtime(move || Ok(work(&*disk, &dir))).await;
         done.unwrap_or_else(|source| {
             let path = "the log".into();
             Err(MendError::Io { what: "mend", path, source })

@@ -10,6 +10,7 @@ use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::storage::RaftStateMachine as _;
 
 use super::group::Group;
 use super::transport::{Answers, Kind, MESSAGE_BYTES_MAX, PeerError};
@@ -148,6 +149,19 @@ impl Group {
     pub fn committed_entries(&self, from: u64, to: u64) -> Result<Bytes, PeerError> {
         let committed = self.applied().map_or(0, |applied| applied.0 + 1);
         committed_entries(&self.log, committed, from, to)
+    }
+
+    /// Returns the snapshot that replaces the entry `index`, for a broker that repairs its copy.
+    ///
+    /// # Errors
+    /// When this broker has not purged that entry.
+    pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
+        let snapshot = match self.log.bounds().purged {
+            Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
+            _ => Ok(None),
+        };
+        let snapshot = snapshot.map_err(refused)?.map(|snapshot| snapshot.snapshot);
+        snapshot.ok_or_else(|| refused(format!("it has not purged entry {index}")))
     }
 }
 

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::Log;
+use aklight_log::{Log, Point};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -252,11 +252,7 @@ impl StateMachine {
     }
 
     fn restore(&self, bytes: &[u8]) -> io::Result<()> {
-        let nonsense = || io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is damaged");
-        let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(nonsense)?;
-        let (head, state) =
-            rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(nonsense)?;
-        let head: CheckpointHead = serde_json::from_slice(head)?;
+        let (head, state) = split(bytes)?;
         let next_offset = Offset(head.next_offset);
         let memberships = head
             .earlier
@@ -455,4 +451,25 @@ fn join(head: &CheckpointHead, state: &[u8]) -> io::Result<Vec<u8>> {
     let head = serde_json::to_vec(head)?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
     Ok([&length.to_le_bytes()[..], &head, state].concat())
+}
+
+fn split(checkpoint: &[u8]) -> io::Result<(CheckpointHead, &[u8])> {
+    let (length, rest) = checkpoint.split_first_chunk::<4>().ok_or_else(nonsense)?;
+    let (head, state) =
+        rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(nonsense)?;
+    Ok((serde_json::from_slice(head)?, state))
+}
+
+fn nonsense() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is damaged")
+}
+
+/// Returns the last entry that a snapshot covers.
+///
+/// # Errors
+/// When the bytes are not a snapshot.
+pub fn end_of_snapshot(snapshot: &[u8]) -> io::Result<Point> {
+    let (head, _) = split(snapshot)?;
+    let (term, index) = head.applied.ok_or_else(nonsense)?;
+    Ok(Point { term: Term(term), index: RaftIndex(index), end_offset: Offset(head.next_offset) })
 }

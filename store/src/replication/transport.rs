@@ -66,6 +66,8 @@ pub enum Kind {
     Queue = 16,
     /// The same, for a worker that waits for messages.
     Receive = 17,
+    /// Asks for the state that replaces purged entries, to repair a damaged copy that lacks some of them.
+    Purged = 18,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -84,7 +86,7 @@ pub enum Lane {
 }
 
 impl Kind {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -102,6 +104,7 @@ impl Kind {
         Self::Heartbeat,
         Self::Queue,
         Self::Receive,
+        Self::Purged,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -115,7 +118,7 @@ impl Kind {
     pub const fn lane(self) -> Lane {
         match self {
             Self::Append => Lane::Append,
-            Self::Snapshot | Self::Entries => Lane::Bulk,
+            Self::Snapshot | Self::Entries | Self::Purged => Lane::Bulk,
             Self::Produce | Self::Command | Self::Queue => Lane::Forward,
             Self::Receive => Lane::Waiting,
             _ => Lane::Control,
