@@ -124,7 +124,7 @@ impl Group {
         let state =
             StateMachine::open(machine, log.clone()).map_err(|e| failed("cannot be opened", e))?;
         let terms = Arc::new(Terms::default());
-        let mut store = LogStore::new(log.clone(), state.clone(), terms.clone());
+        let mut store = LogStore::new(log.clone(), state.clone(), terms.clone(), peers.clone());
         store.finish_install().await.map_err(|e| failed("cannot be recovered", e))?;
         let has_first_turn = match begin {
             Begin::With(members) => {
@@ -237,7 +237,7 @@ impl Group {
     }
 
     fn log_store(&self) -> LogStore {
-        LogStore::new(self.log.clone(), self.state.clone(), self.terms.clone())
+        LogStore::new(self.log.clone(), self.state.clone(), self.terms.clone(), self.peers.clone())
     }
 
     /// Starts an election without waiting for the election timeout, if this broker is the only voter or is chosen to be

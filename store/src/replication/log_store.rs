@@ -17,6 +17,7 @@ use openraft::{BasicNode, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::codec;
+use super::peers::Peers;
 use super::state_machine::StateMachine;
 use super::terms::Terms;
 use super::transport::Peer;
@@ -32,11 +33,18 @@ pub(super) struct LogStore {
     log: Log,
     state: StateMachine,
     terms: Arc<Terms>,
+    peers: Arc<Peers>,
 }
 
 impl LogStore {
-    pub(super) fn new(log: Log, state: StateMachine, terms: Arc<Terms>) -> Self {
-        Self { log, state, terms }
+    pub(super) fn new(log: Log, state: StateMachine, terms: Arc<Terms>, peers: Arc<Peers>) -> Self {
+        Self { log, state, terms, peers }
+    }
+
+    /// Whether damaged entries are lost for good. The state machine alone cannot tell: at a start without a checkpoint,
+    /// entries are read before it has applied any membership.
+    fn has_only_copy(&self) -> bool {
+        self.state.is_alone() && self.peers.others().is_empty()
     }
 
     /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft does
@@ -76,7 +84,7 @@ impl LogStore {
     fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         match self.log.read_indexes(RaftIndex(from), RaftIndex(to), bytes_max) {
             Ok(batches) => batches.into_iter().map(codec::entry_of).collect(),
-            Err(ReadError::Damaged { resume_index, .. }) if self.state.is_alone() => {
+            Err(ReadError::Damaged { resume_index, .. }) if self.has_only_copy() => {
                 self.stand_ins(from, resume_index.0.min(to))
             }
             // A broker in a cluster does not skip damaged entries, because the other brokers have copies of them. It

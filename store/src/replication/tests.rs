@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending, ready};
 use futures_util::stream::BoxStream;
 use openraft::StorageError;
-use openraft::storage::RaftStateMachine as _;
+use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftVote as _;
 use tokio::time::sleep;
@@ -61,7 +61,8 @@ impl StoreBuilder<Types, LogStore, StateMachine, tempfile::TempDir> for OnDisk {
         let folder = tempfile::tempdir().expect("a folder");
         let log = empty_log(folder.path());
         let state = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
-        Ok((folder, LogStore::new(log, state.clone(), Arc::default()), state))
+        let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
+        Ok((folder, LogStore::new(log, state.clone(), Arc::default(), peers), state))
     }
 }
 
@@ -378,4 +379,28 @@ async fn openraft_does_not_take_over_a_group_that_was_shut_down() {
     group.clone().shutdown().await.expect("it ends");
     let Err(refused) = group.open_to_others().await else { panic!("openraft has started") };
     assert!(refused.to_string().contains("shutting down"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_entry_is_skipped_only_by_a_broker_that_knows_no_others() {
+    let disk = MemoryDisk::new();
+    let log = log_on(&disk);
+    let body = Body::other(Bytes::from_static(&[7; 100]));
+    let entry = |index| Batch::new(RaftIndex(index), Term(1), BatchKind::Command, body.clone());
+    let done = Box::new(|written: io::Result<()>| written.expect("written"));
+    log.append((0..3).map(entry).collect(), done).expect("it takes them");
+    log.close();
+    let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "log");
+    let (segment, _) = disk.files().into_iter().find(|(path, _)| is_segment(path)).expect("one");
+    disk.flip_bit(&segment, 8 * (2 * aklight_log::HEADER_BYTES + 150));
+
+    // There is no checkpoint, so the state machine does not know yet who has copies.
+    let log = log_on(&disk);
+    let state = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
+    let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
+    let mut store = LogStore::new(log, state, Arc::default(), peers.clone());
+    assert_eq!(store.try_get_log_entries(0..3).await.expect("it is skipped").len(), 3);
+    peers.set_address(BrokerId(2), "broker2:7090");
+    let refused = store.try_get_log_entries(0..3).await.expect_err("it must be repaired");
+    assert!(refused.to_string().contains("damaged"), "{refused}");
 }
