@@ -271,8 +271,9 @@ struct PatternNode<T> {
     below: Option<T>,
     /// The node of the patterns that continue with `+`.
     any: Option<Box<PatternNode<T>>>,
-    /// The child nodes, by the name of the pattern's next level. Wildcard levels are not stored here.
-    children: BTreeMap<Box<str>, PatternNode<T>>,
+    /// The child nodes, by the name of the pattern's next level. Wildcard levels are not stored here. The nodes are
+    /// boxed, because a map reserves room for eleven, and most have one.
+    children: BTreeMap<Box<str>, Box<PatternNode<T>>>,
 }
 
 impl<T> Default for PatternNode<T> {
@@ -316,7 +317,7 @@ impl<T> PatternTree<T> {
                 "+" => node = node.any.get_or_insert_default(),
                 level => {
                     if !node.children.contains_key(level) {
-                        node.children.insert(level.into(), PatternNode::default());
+                        node.children.insert(level.into(), Box::default());
                     }
                     node = node.children.get_mut(level).expect("it was put there if missing");
                 }
@@ -392,7 +393,7 @@ impl<T> PatternNode<T> {
         }
         let child = match level {
             "+" => self.any.as_deref_mut()?,
-            level => self.children.get_mut(level)?,
+            level => &mut **self.children.get_mut(level)?,
         };
         let taken = match rest {
             None => child.value.take(),
