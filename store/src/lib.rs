@@ -63,6 +63,7 @@ pub mod reading {
     pub use crate::read::live::{Due, Live, MET_MAX, Pushed, SUBSCRIPTIONS_MAX};
     pub use crate::read::newest::{AllNewest, Newest};
     pub use crate::read::scan::{Piece, Scan, TopicFilter};
+    pub use crate::read::watch::Watch;
 }
 
 /// The messages between brokers, and their transport.

@@ -12,6 +12,7 @@ use crate::cluster::{BrokerStatus, Fault, Faults, Pulse, short_name};
 use crate::costly::Costly;
 use crate::events::Events;
 use crate::partition::Partitions;
+use crate::read::watch::Watches;
 use crate::replication::Peers;
 use crate::sessions::{Sessions, Standing};
 use crate::stamp::Stamp;
@@ -33,6 +34,7 @@ pub struct Store {
     pub(crate) inflight_bytes_max: usize,
     /// The places for workers that wait for messages at another broker.
     pub(crate) far_waits: Semaphore,
+    pub(crate) watches: Arc<Watches>,
     pub(crate) costly: Costly,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.

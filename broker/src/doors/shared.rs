@@ -167,11 +167,6 @@ impl SharedLines {
         Subscriber(self.clone())
     }
 
-    /// Returns the number of subscribers.
-    pub fn subscribers(&self) -> usize {
-        self.state.lock().subscribers
-    }
-
     /// Returns the lines of a committed batch for event streams. `put` writes the line of a record, given its offset
     /// and its topic. Returns `None` if the batch is not shared. The stream then encodes the records that it wants.
     ///

@@ -17,6 +17,7 @@ use crate::read::live::{Live, Pushed, Take};
 use crate::read::newest::{self, AllNewest, Newest};
 use crate::read::scan::{Scan, TopicFilter};
 use crate::read::span::{self, Names};
+use crate::read::watch::Watch;
 use crate::read::{Sink, barrier};
 
 impl Access {
@@ -84,6 +85,27 @@ impl Access {
     pub fn push_batches(&self, live: &mut Live, take: Take<'_>) -> Result<Pushed, StoreError> {
         live.restrict(self.caller.rights()?);
         live.push_batches(&self.store.partitions, take)
+    }
+
+    /// Begins to watch a pattern, for [`Self::push_watched`].
+    #[must_use]
+    pub fn watch(&self, pattern: Pattern) -> Watch {
+        self.store.watches.watch(pattern)
+    }
+
+    /// Like [`Self::push_batches`], for a connection whose only subscription is the pattern of `watch`. Most batches
+    /// without a matching record are skipped.
+    ///
+    /// # Errors
+    /// As [`Self::push_batches`].
+    pub fn push_watched(
+        &self,
+        live: &mut Live,
+        watch: &mut Watch,
+        take: Take<'_>,
+    ) -> Result<Pushed, StoreError> {
+        live.restrict(self.caller.rights()?);
+        watch.push(live, take)
     }
 
     /// Returns the number of records that the subscriptions of a connection have not reached yet.

@@ -12,6 +12,7 @@ use crate::cluster::Pulse;
 use crate::costly::Costly;
 use crate::partition::scrub::Scrub;
 use crate::partition::{Partition, Partitions, compression};
+use crate::read::watch::Watches;
 use crate::retention::Keeper;
 use crate::sessions::Sessions;
 use crate::stats::Stats;
@@ -40,6 +41,7 @@ impl Foundation<'_> {
         );
         let inflight_bytes_max = self.config.inflight_bytes_max;
         Arc::new(Store {
+            watches: Watches::new(partitions.clone()),
             partitions,
             sessions,
             gate: self.environment.gate.clone(),

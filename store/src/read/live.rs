@@ -14,7 +14,7 @@
 //! push continues there.
 
 use std::cell::Cell;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use aklight_auth::Rights;
 use aklight_common::tree::PatternTree;
@@ -189,16 +189,29 @@ impl Live {
         let mut pushed = Pushed::default();
         let met = Cell::new(0);
         for partition in partitions.iter() {
-            let (from, end) = (self.next(partition.id), partition.end());
-            if from < end {
-                let due = self.due(partition.id, from, end, &met);
-                let reached = due.walk(partition, take, &mut pushed)?;
-                self.reach(partition.id, reached);
-                pushed.more |= reached < end;
-            }
+            let all = self.next(partition.id)..partition.end();
+            self.push_range(partition, all, take, &met, &mut pushed)?;
         }
         self.is_costly = met.get() > MET_COSTLY;
         Ok(pushed)
+    }
+
+    /// Makes one read in a partition. `range` begins at this connection's position.
+    pub(super) fn push_range(
+        &mut self,
+        partition: &Partition,
+        range: Range<Offset>,
+        take: Take<'_>,
+        met: &Cell<usize>,
+        pushed: &mut Pushed,
+    ) -> Result<(), StoreError> {
+        if !range.is_empty() {
+            let due = self.due(partition.id, range.start, range.end, met);
+            let reached = due.walk(partition, take, pushed)?;
+            self.reach(partition.id, reached);
+            pushed.more |= reached < range.end;
+        }
+        Ok(())
     }
 
     /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the high

@@ -8,21 +8,13 @@ use std::time::Duration;
 use aklight_common::{Offset, Pattern};
 use aklight_store::Access;
 use aklight_store::reading::Live;
-use tokio::sync::watch;
-use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
-
-/// The shortest pause that tokio's timers can make.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-
-const STOPPING: &str = "the broker is stopping";
 
 /// The subscriptions of one event stream, and all that it waits for.
 pub(super) struct Following {
     pub(super) store: Access,
     pub(super) live: Live,
-    commits: watch::Receiver<u64>,
     stopping: CancellationToken,
     silence: Pin<Box<Sleep>>,
     silence_max: Duration,
@@ -48,8 +40,8 @@ impl Following {
     ) -> Self {
         let mut live = Live::default();
         patterns.iter().for_each(|pattern| live.subscribe(pattern, start.to_vec()));
-        let (commits, stopping) = (store.commits(), store.stopping());
-        Self { store, live, commits, stopping, silence: Box::pin(sleep(silence_max)), silence_max }
+        let stopping = store.stopping();
+        Self { store, live, stopping, silence: Box::pin(sleep(silence_max)), silence_max }
     }
 
     /// Notes that the stream has sent an event.
@@ -57,24 +49,14 @@ impl Following {
         self.silence.set(sleep(self.silence_max));
     }
 
-    /// Waits for the next thing to do. With `has_more`, only lets other tasks run. After a commit, waits as long as
-    /// `pause` says, so that the records of further commits are read together.
-    pub(super) async fn wait(&mut self, has_more: bool, pause: impl FnOnce() -> Duration) -> Woken {
+    /// Waits for the next thing to do. The future `records` ends when there are records to read.
+    pub(super) async fn wait(&mut self, records: impl Future) -> Woken {
         tokio::select! {
             biased;
-            denial = self.store.caller().revoked() => return Woken::End(denial.to_string()),
-            () = self.stopping.cancelled() => return Woken::End(STOPPING.to_owned()),
-            () = &mut self.silence => return Woken::Silence,
-            () = yield_now(), if has_more => return Woken::Records,
-            changed = self.commits.changed(), if !has_more => if changed.is_err() {
-                return Woken::End(STOPPING.to_owned());
-            },
+            denial = self.store.caller().revoked() => Woken::End(denial.to_string()),
+            () = self.stopping.cancelled() => Woken::End("the broker is stopping".to_owned()),
+            () = &mut self.silence => Woken::Silence,
+            _ = records => Woken::Records,
         }
-        let pause = pause();
-        if pause >= PAUSE_MIN {
-            sleep(pause).await;
-            self.commits.mark_unchanged();
-        }
-        Woken::Records
     }
 }

@@ -66,7 +66,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
-use crate::doors::shared::SharedLines;
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
 use api::Api;
@@ -74,6 +73,7 @@ use detached::Detached;
 use guard::Guard;
 use limited::connection::{LimitedConnection, accept};
 use limited::{Lease, Turns};
+use messages::stream::Streams;
 use metrics::Metrics;
 use problem::Problem;
 use sqs::Sqs;
@@ -97,8 +97,7 @@ pub(crate) struct Common {
     turns: Turns,
     events: Arc<Events>,
     api: Api,
-    /// The lines that are made once for all event streams of `messages`.
-    event_lines: Arc<SharedLines>,
+    streams: Streams,
     metrics: Metrics,
     sqs: Sqs,
 }
@@ -169,7 +168,7 @@ impl HttpDoor {
             known: Places::new(limited::KNOWN_MAX, Duration::ZERO, clock.clone()),
             turns: Turns::new(&clock),
             api: Api::new(clock),
-            event_lines: Arc::default(),
+            streams: Streams::default(),
             metrics: Metrics::new(&telemetry.stats, config.metric_names),
             sqs: Sqs::default(),
             events: telemetry.events,

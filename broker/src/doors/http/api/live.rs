@@ -25,6 +25,8 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::sleep;
 use utoipa::IntoParams;
 
 use super::shown::Listing;
@@ -75,8 +77,9 @@ pub(crate) async fn answer(
     lease.extend();
     store.before_reading(None).await;
     let ends = store.ends();
+    let commits = store.commits();
     let following = Following::new(store, &patterns, &ends, ALIVE_EVERY);
-    let streaming = Streaming { following, step: Step::Hello, place };
+    let streaming = Streaming { following, commits, step: Step::Hello, place };
     let events = stream::unfold(streaming, |mut streaming| async {
         let event = streaming.next().await?;
         streaming.following.note_sent();
@@ -97,6 +100,7 @@ enum Step {
 
 struct Streaming {
     following: Following,
+    commits: watch::Receiver<u64>,
     step: Step,
     place: Place,
 }
@@ -114,9 +118,12 @@ impl Streaming {
                 Step::End => return None,
                 Step::Read => {}
                 Step::Wait => {
-                    let waiting = self.following.wait(false, || PAUSE);
+                    let waiting = self.following.wait(self.commits.changed());
                     match self.place.lost().run_until_cancelled(waiting).await {
-                        Some(Woken::Records) => {}
+                        Some(Woken::Records) => {
+                            sleep(PAUSE).await;
+                            self.commits.mark_unchanged();
+                        }
                         Some(Woken::Silence) => {
                             return Some(said("alive", &json!({ "now": self.now_ms() })));
                         }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
+use aklight_store::reading::{Batch, Due, Watch};
 use aklight_store::{Start, StoreError};
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, Extension, Path, Query, State};
@@ -27,6 +28,8 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::task::yield_now;
 use utoipa::IntoParams;
 
 use super::events::Events;
@@ -42,9 +45,21 @@ use crate::doors::shared::{SharedLines, Subscriber};
 /// How long a stream may be silent before it sends `alive`. Proxies often close a connection after 30 s of silence.
 const ALIVE_EVERY: Duration = Duration::from_secs(15);
 
-/// Every commit wakes all streams. Before it reads, each waits once to twice this long for each open stream. That
-/// limits them to 40,000 reads a second together, and spreads the reads, so that writers do not wait behind them.
-const PAUSE_A_STREAM: Duration = Duration::from_micros(25);
+/// The number of streams that may wait for a thread at the same time. One record can wake thousands of streams, and
+/// other tasks must not wait behind all of them. A stream that gets its turn late sends more events with one write.
+const READY_MAX: usize = 32;
+
+/// What all event streams share.
+pub(crate) struct Streams {
+    lines: Arc<SharedLines>,
+    turns: Semaphore,
+}
+
+impl Default for Streams {
+    fn default() -> Self {
+        Self { lines: Arc::default(), turns: Semaphore::new(READY_MAX) }
+    }
+}
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -112,11 +127,11 @@ pub(crate) async fn subscribe(
     store.check_reading(&patterns)?;
     let positions = store.positions(start(&asked, &headers, store.now_us())?).await?;
     let mut streaming = Box::new(Streaming {
+        watch: store.watch(patterns[0].clone()),
         following: Following::new(store, &patterns, &positions, ALIVE_EVERY),
         events: Events::new(positions),
-        lines: shared.event_lines.clone(),
-        _counted: shared.event_lines.join(),
-        rank: shared.event_lines.subscribers(),
+        _counted: shared.streams.lines.join(),
+        shared,
         has_more: true,
         has_ended: false,
     });
@@ -132,11 +147,10 @@ pub(crate) async fn subscribe(
 
 struct Streaming {
     following: Following,
+    watch: Watch,
     events: Events,
-    lines: Arc<SharedLines>,
+    shared: Shared,
     _counted: Subscriber,
-    /// The number of streams when this one began. It decides how long this stream pauses, compared with the others.
-    rank: usize,
     /// Whether more records can be read at once.
     has_more: bool,
     has_ended: bool,
@@ -153,23 +167,31 @@ impl Streaming {
             if self.has_ended {
                 return None;
             }
-            let pause = || {
-                // This stream is one of them, so their number is not zero.
-                let streams = self.lines.subscribers();
-                PAUSE_A_STREAM * (streams + self.rank % streams) as u32
+            let turn = async {
+                if !self.has_more {
+                    self.watch.changed().await;
+                }
+                let _turn = self.shared.streams.turns.acquire().await;
+                yield_now().await;
             };
-            match self.following.wait(self.has_more, pause).await {
+            match self.following.wait(turn).await {
                 Woken::Records => self.read(),
-                Woken::Silence => self.say_time("alive"),
+                Woken::Silence => {
+                    // The read moves the id past the records of other topics, which retention may delete.
+                    self.read();
+                    self.say_time("alive");
+                }
                 Woken::End(why) => self.cut(&why),
             }
         }
     }
 
     fn read(&mut self) {
-        let Self { following: Following { store, live, .. }, events, lines, .. } = self;
+        let Self { following: Following { store, live, .. }, watch, events, shared, .. } = self;
         events.begin_read();
-        match store.push_batches(live, &mut |due, batch| events.take(due, batch, store, lines)) {
+        let lines = &shared.streams.lines;
+        let mut take = |due: &Due<'_>, batch: &Batch| events.take(due, batch, store, lines);
+        match store.push_watched(live, watch, &mut take) {
             Ok(pushed) => {
                 events.end_read(live);
                 for gap in &pushed.gaps {
@@ -184,7 +206,9 @@ impl Streaming {
     }
 
     fn say_time(&mut self, name: &str) {
-        self.events.say(name, &json!({ "now": self.following.store.now_us() / 1000 }));
+        if !self.has_ended {
+            self.events.say(name, &json!({ "now": self.following.store.now_us() / 1000 }));
+        }
     }
 
     fn cut(&mut self, why: &str) {

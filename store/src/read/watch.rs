@@ -1,0 +1,261 @@
+//! Tells subscribers which parts of the log hold records for their pattern.
+//!
+//! A subscriber normally looks at every new record. With 10,000 subscribers of a topic each, that is 10,000 times too
+//! much work. So one task, the scanner, matches each new topic against the patterns of all [`Watch`]es. It notes the
+//! batch for the patterns that match, and wakes only their subscribers. The scanner runs only while there is a watch.
+//!
+//! Invariant: each record before the scanner's position that matches a pattern lies in one of its stretches. A stretch
+//! may also hold other records, so a pattern needs only a few stretches, however far its subscribers lag.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use aklight_common::tree::PatternTree;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_log::Batch;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::live::{Live, MET_MAX, Pushed, Take};
+use super::reader;
+use crate::error::StoreError;
+use crate::partition::{Partition, Partitions};
+
+/// The number of stretches that a pattern keeps for a partition. A subscriber that lags by more reads all records
+/// between the older ones.
+const STRETCHES_MAX: usize = 8;
+
+/// The patterns that are watched on this broker.
+pub struct Watches {
+    partitions: Arc<Partitions>,
+    patterns: Mutex<Patterns>,
+    /// The scanner's position in each partition. It changes only while `patterns` is locked.
+    scanned: Vec<AtomicU64>,
+}
+
+#[derive(Default)]
+struct Patterns {
+    tree: PatternTree<Watched>,
+    scanner: Option<AbortOnDropHandle<()>>,
+}
+
+struct Watched {
+    watches: Cell<usize>,
+    stretches: watch::Sender<Vec<Stretches>>,
+}
+
+/// The parts of one partition that may hold records for a pattern, oldest first.
+struct Stretches(VecDeque<Range<Offset>>);
+
+impl Stretches {
+    fn add(&mut self, new: Range<Offset>) {
+        match self.0.back_mut() {
+            Some(last) if last.end >= new.start => last.end = new.end,
+            _ => {
+                if self.0.len() == STRETCHES_MAX
+                    && let Some(oldest) = self.0.pop_front()
+                {
+                    self.0[0].start = oldest.start;
+                }
+                self.0.push_back(new);
+            }
+        }
+    }
+
+    /// Returns the next offsets that a subscriber at `position` must read. If it need not read any, the range is empty
+    /// and begins at the offset to which the subscriber may skip.
+    fn after(&self, position: Offset, scanned: Offset) -> Range<Offset> {
+        let next = self.0.iter().find(|stretch| stretch.end > position).cloned();
+        let next = next.unwrap_or(scanned..scanned);
+        next.start.max(position)..next.end.max(position)
+    }
+}
+
+impl Watched {
+    fn note(&self, partition: PartitionId, stretch: Range<Offset>) {
+        self.stretches.send_modify(|all| all[partition.0 as usize].add(stretch));
+    }
+}
+
+impl Watches {
+    pub fn new(partitions: Arc<Partitions>) -> Arc<Self> {
+        let scanned = partitions.iter().map(|_| AtomicU64::new(0)).collect();
+        Arc::new(Self { partitions, patterns: Mutex::default(), scanned })
+    }
+
+    /// Begins to watch a pattern.
+    pub fn watch(self: &Arc<Self>, pattern: Pattern) -> Watch {
+        let mut patterns = self.patterns.lock();
+        if patterns.scanner.is_none() {
+            self.partitions.iter().for_each(|all| self.set_scanned(all.id, all.end()));
+            patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
+        }
+        let stretches = if let Some(known) = patterns.tree.get(&pattern) {
+            known.watches.update(|watches| watches + 1);
+            known.stretches.subscribe()
+        } else {
+            // Nothing is known about the records that were scanned before.
+            let past = |of: &Partition| Stretches(VecDeque::from([Offset(0)..self.scanned(of.id)]));
+            let (stretches, receiver) = watch::channel(self.partitions.iter().map(past).collect());
+            patterns.tree.insert(&pattern, Watched { watches: Cell::new(1), stretches });
+            receiver
+        };
+        Watch { watches: self.clone(), pattern, stretches }
+    }
+
+    fn scanned(&self, partition: PartitionId) -> Offset {
+        Offset(self.scanned[partition.0 as usize].load(Ordering::Acquire))
+    }
+
+    fn set_scanned(&self, partition: PartitionId, end: Offset) {
+        self.scanned[partition.0 as usize].store(end.0, Ordering::Release);
+    }
+
+    async fn scan(self: Arc<Self>) {
+        let mut commits = self.partitions.commits.clone();
+        loop {
+            commits.mark_unchanged();
+            let mut has_more = false;
+            for partition in self.partitions.iter() {
+                has_more |= self.scan_some(partition);
+            }
+            if has_more {
+                tokio::task::yield_now().await;
+            } else if commits.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Scans the next batches of a partition. Returns whether there are more.
+    fn scan_some(&self, partition: &Partition) -> bool {
+        let (id, end) = (partition.id, partition.end());
+        let batches = reader::read(partition, self.scanned(id), end).unwrap_or_default();
+        let (tree, mut met) = (&mut self.patterns.lock().tree, 0);
+        // The position is read again, because the previous scanner may have been running until now.
+        let mut from = self.scanned(id);
+        let mut is_complete = !batches.is_empty();
+        for batch in &batches {
+            let upto = batch.header.end_offset();
+            is_complete = upto <= from || note_batch(tree, id, batch, from..upto, &mut met);
+            if !is_complete {
+                break;
+            }
+            from = from.max(upto);
+        }
+        if !is_complete && from < end {
+            // Each subscriber must look at these records itself. If they cannot be read, it then learns why.
+            tree.for_each_mut(&mut |watched| watched.note(id, from..end));
+            from = end;
+        }
+        self.set_scanned(id, from);
+        from < end
+    }
+}
+
+/// Notes `stretch` for the patterns that match a topic of the batch. Returns false if the batch does not decode, or if
+/// matching has visited so many nodes (`met`) that it would delay other tasks.
+fn note_batch(
+    tree: &PatternTree<Watched>,
+    partition: PartitionId,
+    batch: &Batch,
+    stretch: Range<Offset>,
+    met: &mut usize,
+) -> bool {
+    let mut note = |topic| {
+        tree.matches(std::str::from_utf8(topic).ok()?, met, &mut |watched| {
+            watched.note(partition, stretch.clone());
+            ControlFlow::Continue(())
+        });
+        (*met <= MET_MAX).then_some(())
+    };
+    let mut records = batch.stored_records();
+    std::iter::from_fn(|| records.next(&mut note)).all(|record| record.is_ok())
+}
+
+/// A subscriber's interest in one pattern. It ends when it is dropped.
+pub struct Watch {
+    watches: Arc<Watches>,
+    pattern: Pattern,
+    stretches: watch::Receiver<Vec<Stretches>>,
+}
+
+impl Watch {
+    /// Waits until the log has a record for the pattern that is newer than the last push.
+    pub async fn changed(&mut self) {
+        // The sender lives as long as this watch.
+        let _ = self.stretches.changed().await;
+    }
+
+    /// Works like [`Live::push_batches`] for a `live` that has only this pattern, and skips the other records.
+    pub(crate) fn push(&mut self, live: &mut Live, take: Take<'_>) -> Result<Pushed, StoreError> {
+        self.stretches.mark_unchanged();
+        let (mut pushed, met) = (Pushed::default(), Cell::new(0));
+        for partition in self.watches.partitions.iter() {
+            let next = self.skip(live, partition.id);
+            live.push_range(partition, next, take, &met, &mut pushed)?;
+            pushed.more |= !self.skip(live, partition.id).is_empty();
+        }
+        Ok(pushed)
+    }
+
+    /// Moves a subscriber to the next offsets that it must read, and returns them.
+    fn skip(&self, live: &mut Live, partition: PartitionId) -> Range<Offset> {
+        // The scanner notes a stretch before it moves on, so its position must be read first.
+        let scanned = self.watches.scanned(partition);
+        let next =
+            self.stretches.borrow()[partition.0 as usize].after(live.next(partition), scanned);
+        live.reach(partition, next.start);
+        next
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let mut patterns = self.watches.patterns.lock();
+        let Some(known) = patterns.tree.get(&self.pattern) else { return };
+        if known.watches.replace(known.watches.get() - 1) == 1 {
+            patterns.tree.remove(&self.pattern);
+        }
+        if patterns.tree.is_empty() {
+            patterns.scanner = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_subscriber_skips_no_match_and_reads_only_matches_unless_it_lags(
+            matches in prop::collection::vec(any::<bool>(), 0..80),
+            start in 0..90_u64,
+        ) {
+            let mut stretches = Stretches(VecDeque::new());
+            let matching = (0..).zip(&matches).filter_map(|(at, is)| is.then_some(at));
+            matching.clone().for_each(|at| stretches.add(Offset(at)..Offset(at + 1)));
+            prop_assert!(stretches.0.len() <= STRETCHES_MAX);
+            let (scanned, mut position, mut read) = (Offset(matches.len() as u64), Offset(start), vec![]);
+            loop {
+                let next = stretches.after(position, scanned);
+                read.extend(next.start.0..next.end.0);
+                position = next.end;
+                if next.is_empty() {
+                    break;
+                }
+            }
+            prop_assert_eq!(position, scanned.max(Offset(start)));
+            let wanted: Vec<_> = matching.filter(|at| *at >= start).collect();
+            prop_assert!(wanted.iter().all(|at| read.contains(at)));
+            prop_assert!(wanted.len() >= STRETCHES_MAX - 1 || read == wanted);
+        }
+    }
+}
