@@ -10,6 +10,7 @@ use aklight_auth::{SECRET_FILE, Secrets};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use support::cluster::Cluster;
 use support::{BrokerProcess, PATIENCE, holds, try_http, wait_for, wait_until};
 
 const JOBS: &str = "/messages/messages/queue/jobs";
@@ -34,6 +35,10 @@ struct Client {
 }
 
 impl Client {
+    fn of(cluster: &Cluster, id: u64) -> Self {
+        Self { address: cluster.http_address(id), headers: String::new() }
+    }
+
     fn with(&self, header: &str) -> Self {
         Self { address: self.address, headers: format!("{}{header}\r\n", self.headers) }
     }
@@ -67,6 +72,14 @@ impl Client {
     #[track_caller]
     fn post(&self, path: &str, body: Value) -> Value {
         self.ask(&format!("POST {path}"), body, 200)
+    }
+
+    /// Repeats a request while the answer is 503, as during an election. Returns the status and the body.
+    fn insist(&self, request: &str, body: &Value) -> (u16, Value) {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let ask = || Some(self.raw(request, &body)).filter(|(status, _)| *status != 503);
+        let (status, answer) = wait_until(request, ask);
+        (status, answer.parse().expect("JSON"))
     }
 
     /// Sends a GET without waiting for the answer. With HTTP/1.0, the answer is not cut into chunks.
@@ -412,5 +425,70 @@ fn what_makes_no_sense_is_refused_with_a_problem() {
         let (status, answer) = client.raw(&request, body);
         let shown = &body[..body.len().min(50)];
         assert!(status == 400 && answer.contains(r#""detail":"#), "{request} {shown}: {answer}");
+    }
+}
+
+#[test]
+fn every_broker_of_a_cluster_takes_every_request() {
+    let cluster = Cluster::start(3, &["--partitions", "1"]);
+    let clients = [1, 2, 3].map(|id| Client::of(&cluster, id));
+    let ok = |client: &Client, request: &str, body: Value| {
+        let (status, answer) = client.insist(request, &body);
+        assert_eq!(status, 200, "{request}: {answer}");
+        answer
+    };
+    for (n, first) in clients.iter().enumerate() {
+        let (second, third, name) = (&clients[(n + 1) % 3], &clients[(n + 2) % 3], format!("n{n}"));
+        for kind in ["topics", "queues"] {
+            // A request that was repeated may find its own result.
+            let (status, answer) =
+                first.insist(&format!("POST /messages/{kind}"), &json!({"name": name}));
+            assert!([201, 409].contains(&status), "{answer}");
+            for client in &clients {
+                let listed = ok(client, &format!("GET /messages/{kind}"), Value::Null);
+                assert_eq!(listed[kind][n]["name"], name, "{listed}");
+            }
+        }
+        let mut stream = second.subscribe(&name);
+        ok(first, &format!("POST {TOPIC}/{name}"), json!({"data": "news"}));
+        assert_eq!(stream.record()["data"], "news");
+
+        let queue = format!("/messages/messages/queue/{name}");
+        ok(first, &format!("POST {queue}"), json!({"data": "work", "dedup": "once"}));
+        // An answer that is lost in an election hides its message only for a short time.
+        let got = ok(second, &format!("GET {queue}?wait=20&hold=2"), Value::Null);
+        let message = &got["messages"][0];
+        assert_eq!(message["data"], "work");
+        ok(third, &format!("POST {queue}/{}/done", text(&message["receipt"])), Value::Null);
+        let counts = &ok(first, &format!("GET /messages/queues/{name}"), Value::Null)["counts"];
+        assert_eq!([&counts["sent"], &counts["done"]], [1, 1]);
+    }
+}
+
+#[test]
+fn a_stream_whose_broker_is_killed_continues_at_another_without_loss_or_repeat() {
+    let mut cluster = Cluster::start(3, &["--partitions", "2"]);
+    let doomed = cluster.agreed_leader("partition 0");
+    let [writer, other] = [doomed, doomed + 1].map(|id| Client::of(&cluster, id % 3 + 1));
+    let publish = |numbers: std::ops::Range<u32>| {
+        let records = numbers.map(|n| json!({"data": n, "key": n.to_string()})).collect();
+        assert_eq!(writer.insist(&format!("POST {TOPIC}/t"), &records).0, 200);
+    };
+    let mut stream = Client::of(&cluster, doomed).subscribe("t");
+    publish(0..40);
+    let mut got: Vec<_> = (0..25).map(|_| stream.record()).collect();
+    cluster.kill(doomed);
+    // The new stream begins while partition 0 has no leader.
+    let mut stream = other.with(&format!("Last-Event-ID: {}", stream.id)).subscribe("t");
+    publish(40..80);
+
+    // A repeated request may store records twice, so the stream is compared with the log.
+    let log = cluster.records(doomed % 3 + 1);
+    assert!(log.len() >= 80);
+    got.extend((got.len()..log.len()).map(|_| stream.record()));
+    got.sort_by_key(|record| record["partition"].as_u64());
+    for (record, (partition, offset, line)) in got.iter().zip(log) {
+        assert_eq!([&record["partition"], &record["offset"]], [u64::from(partition), offset]);
+        assert!(line.ends_with(&format!("|{}", text(&record["data"]))), "{line} {record}");
     }
 }

@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_rustls::TlsConnector;
 
@@ -90,6 +91,42 @@ impl Tls {
         let mut line = String::new();
         self.0.read_line(&mut line).expect("a line");
         line.trim_end().to_owned()
+    }
+
+    /// Sends an HTTP request, and reads the head of its answer. Returns the status and the length of the body.
+    fn request(&mut self, request: &str, key: &str, body: &str) -> (u16, usize) {
+        let head =
+            format!("Host: x\r\nAuthorization: Bearer {key}\r\nContent-Length: {}", body.len());
+        let request = format!("{request} HTTP/1.1\r\n{head}\r\n\r\n{body}");
+        self.0.get_mut().write_all(request.as_bytes()).expect("the broker reads");
+        let head: Vec<_> =
+            std::iter::repeat_with(|| self.line()).take_while(|line| !line.is_empty()).collect();
+        let length =
+            head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        (head[0][9..12].parse().expect("a status"), length.unwrap_or(0))
+    }
+
+    /// Sends an HTTP request that must succeed. Returns the JSON of its answer.
+    fn json(&mut self, request: &str, key: &str, body: &str) -> Value {
+        let (status, length) = self.request(request, key, body);
+        let mut answer = vec![0; length];
+        self.0.read_exact(&mut answer).expect("a body");
+        assert_eq!(status, 200, "{request}: {}", answer.escape_ascii());
+        serde_json::from_slice(&answer).expect("JSON")
+    }
+
+    /// Reads the chunks of an event stream, up to the end of an event. Returns `None` at the end of the stream.
+    fn events(&mut self) -> Option<String> {
+        let mut events = Vec::new();
+        while !events.ends_with(b"\n\n") {
+            let length = u64::from_str_radix(&self.line(), 16).expect("the length of a chunk");
+            (&mut self.0).take(length).read_to_end(&mut events).expect("a chunk");
+            assert_eq!(self.line(), "");
+            if length == 0 {
+                return None;
+            }
+        }
+        Some(String::from_utf8(events).expect("UTF-8"))
     }
 }
 
@@ -250,6 +287,36 @@ fn plain_text_is_refused_if_tls_is_required() {
     assert!(tls.ask("PRODUCE|t|k|v").starts_with("ACK|"));
     let mut https = Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
     assert_eq!(https.ask("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+}
+
+#[test]
+fn topics_and_queues_are_served_over_https() {
+    let (folder, file) = folder();
+    let broker = BrokerProcess::start_with(folder.path(), &["--closed", "--tls", "required"]);
+    let secrets = read(&file);
+    let key = secrets.key(ROOT, 0);
+    let connect = || Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
+    let (topic, queue) = ("/messages/messages/topic/t", "/messages/messages/queue/jobs");
+    let (mut stream, mut client) = (connect(), connect());
+    assert_eq!(connect().request(&format!("GET {topic}"), "wrong", "").0, 401);
+    assert_eq!(stream.request(&format!("GET {topic}"), &key, "").0, 200);
+    assert!(stream.events().expect("an event").contains("event: hello"));
+    // The long text needs many records of TLS, and its end must not stay in a buffer.
+    for data in ["short".to_owned(), "x".repeat(900_000)] {
+        let body = json!({"data": data}).to_string();
+        client.json(&format!("POST {topic}"), &key, &body);
+        let mut events = std::iter::from_fn(|| stream.events());
+        let event = events.find(|event| event.contains("\"topic\"")).expect("a record");
+        assert!(event.contains(&format!("\"data\":\"{data}\"")));
+        client.json(&format!("POST {queue}"), &key, &body);
+        let message = client.json(&format!("GET {queue}"), &key, "")["messages"][0].take();
+        assert!(message["data"] == data);
+        let receipt = message["receipt"].as_str().expect("a receipt");
+        client.json(&format!("POST {queue}/{receipt}/done"), &key, "");
+    }
+    assert!(broker.terminate().success());
+    let last = std::iter::from_fn(|| stream.events()).last();
+    assert!(last.expect("a reason").contains("event: cut"));
 }
 
 #[test]
