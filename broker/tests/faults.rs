@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use support::tmpfs::Tmpfs;
 use support::{BrokerProcess, PATIENCE, command, damage, wait_for};
 
 /// Runs a broker that must fail to start. Returns its log.
@@ -236,13 +237,8 @@ fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
 
 #[test]
 fn a_full_disk_refuses_records_and_takes_them_again_when_there_is_room() {
-    if !nix::unistd::geteuid().is_root() {
-        // Mounting a small file system needs root; the container tests run as root.
-        eprintln!("not run: mounting a tmpfs needs root");
-        return;
-    }
     let folder = tempfile::tempdir().expect("a folder");
-    let mounted = Tmpfs::mount(folder.path(), "16m");
+    let Some(mounted) = Tmpfs::mount(folder.path(), "16m") else { return };
     let broker = BrokerProcess::start(&folder.path().join("data"));
     let mut nc = broker.connect();
     let payload = "x".repeat(100_000);
@@ -270,31 +266,6 @@ fn a_full_disk_refuses_records_and_takes_them_again_when_there_is_room() {
     let broker = BrokerProcess::start(&folder.path().join("data"));
     assert_eq!(broker.connect().listing("TOPICS|#")[0], format!("TOPIC|t|{}", acknowledged + 1));
     broker.terminate();
-}
-
-/// A small file system for a test. It is unmounted when this value is dropped.
-struct Tmpfs<'a>(&'a Path);
-
-impl<'a> Tmpfs<'a> {
-    fn mount(at: &'a Path, size: &str) -> Self {
-        let size = format!("size={size}");
-        let status =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at).status();
-        assert!(status.expect("mount is there").success());
-        Self(at)
-    }
-
-    fn resize(&self, size: &str) {
-        let size = format!("remount,size={size}");
-        let status = Command::new("mount").args(["-o", &size]).arg(self.0).status();
-        assert!(status.expect("mount is there").success());
-    }
-}
-
-impl Drop for Tmpfs<'_> {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.0).status();
-    }
 }
 
 #[test]

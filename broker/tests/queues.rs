@@ -8,6 +8,7 @@ use std::net::Shutdown;
 use aklight_common::queue::Receipt;
 use serde_json::Value;
 use support::cluster::Cluster;
+use support::tmpfs::Tmpfs;
 use support::{BrokerProcess, Nc, TWO_SEGMENTS, wait_for, wait_until};
 use tempfile::TempDir;
 
@@ -449,4 +450,56 @@ fn a_full_queue_is_busy_until_messages_are_finished() {
     let receipts: Vec<_> = tasks.iter().map(|task| task.receipt.to_string()).collect();
     ok(&mut nc, &format!("DONE|jobs|{}", receipts.join(",")));
     produce(&mut nc, &line);
+}
+
+/// Fills the disk of every broker, and then empties a queue.
+fn work_on_full_disks(brokers: u64) {
+    let mut cluster = Cluster::planned(brokers, &TWO_SEGMENTS);
+    let mount = |id| Tmpfs::mount(&cluster.data_dir(id), "16m");
+    let disks: Option<Vec<_>> = cluster.ids().into_iter().map(mount).collect();
+    let Some(disks) = disks else { return };
+    cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
+    for id in cluster.ids() {
+        cluster.process(id).wait_for_log("serves clients on ");
+    }
+    cluster.wait_until_ready();
+    let mut nc = cluster.nc(1);
+    ok(&mut nc, "REGISTER_PRODUCER|p");
+    for n in 1..=3 {
+        assert!(insist(&mut nc, &format!("PRODUCE_ONCE|{n}|$queue/jobs||{n}")).starts_with("ACK|"));
+    }
+    // The reserve of these brokers is 2 MiB. Records are accepted until the preallocated part of the log is used up.
+    disks.iter().for_each(|disk| disk.leave_free(1800 << 10));
+    for bytes in [100_000, 10_000, 1000, 100, 0] {
+        let line = format!("PRODUCE|other||{}", "x".repeat(bytes));
+        wait_for("the disk is full", || nc.ask(&line).starts_with("ERR|busy|"));
+    }
+    let is_refused = |nc: &mut Nc| {
+        let answer = insist(nc, "PRODUCE|$queue/jobs||more");
+        assert!(answer.starts_with("ERR|busy|") && answer.contains("free"), "{answer}");
+    };
+    is_refused(&mut nc);
+    let returned = next_in_cluster(&mut nc, "jobs").receipt;
+    assert_eq!(insist(&mut nc, &format!("RETURN|jobs|{returned}")), "OK");
+    let mut finished = [(); 3].map(|()| {
+        let task = next_in_cluster(&mut nc, "jobs");
+        assert_eq!(insist(&mut nc, &format!("DONE|jobs|{}", task.receipt)), "OK");
+        task.payload
+    });
+    finished.sort_unstable();
+    assert_eq!(finished, ["1", "2", "3"]);
+    is_refused(&mut nc);
+    disks.iter().for_each(|disk| disk.resize("16m"));
+    assert!(insist(&mut nc, "PRODUCE|$queue/jobs||more").starts_with("ACK|"));
+    assert_eq!(next_in_cluster(&mut nc, "jobs").payload, "more");
+}
+
+#[test]
+fn workers_go_on_while_the_disk_is_full_and_senders_are_refused() {
+    work_on_full_disks(1);
+}
+
+#[test]
+fn workers_go_on_while_the_disks_of_all_brokers_are_full() {
+    work_on_full_disks(3);
 }

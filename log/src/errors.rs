@@ -152,3 +152,11 @@ pub enum NoRoom {
         source: io::Error,
     },
 }
+
+impl NoRoom {
+    /// Whether the refused `bytes` would leave at least half of the reserve free.
+    #[must_use]
+    pub const fn leaves_half_of_reserve(&self, bytes: u64) -> bool {
+        matches!(self, Self::Full { free, needed, .. } if *free >= *needed / 2 + bytes)
+    }
+}

@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod load;
+pub mod tmpfs;
 pub mod voice;
 
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -322,8 +322,7 @@ impl Leading {
 /// of the reserve, because a queue on a full disk can only be emptied by writing them.
 #[cold]
 fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
-    let bytes = parcel.len() as u64;
-    let has_half = matches!(full, NoRoom::Full { free, needed, .. } if *free >= needed / 2 + bytes);
+    let has_half = full.leaves_half_of_reserve(parcel.len() as u64);
     let keep = |waiting: &Waiting| has_half && waiting.is_own();
     parcel.keep(keep, |_| ProduceError::NoRoom(full.to_string()))
 }

@@ -90,8 +90,12 @@ impl Group {
         let requests = bodies.scan((), move |(), body| {
             // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
-            // when there is room.
-            if let Err(full) = group.log.check_room(body.len() as u64) {
+            // when there is room. A follower uses half of its reserve, as the leader does for the facts of queues.
+            // Otherwise workers could not empty a queue when the disks of all brokers fill together.
+            let bytes = body.len() as u64;
+            if let Err(full) = group.log.check_room(bytes)
+                && !full.leaves_half_of_reserve(bytes)
+            {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
             }

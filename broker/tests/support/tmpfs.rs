@@ -1,0 +1,42 @@
+//! A small file system, which a test can really fill.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// A mounted tmpfs. It is unmounted when this value is dropped.
+pub struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    /// Returns `None` unless the user is root. The container tests run as root.
+    pub fn mount(at: &Path, size: &str) -> Option<Self> {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("not run: mounting a tmpfs needs root");
+            return None;
+        }
+        std::fs::create_dir_all(at).expect("a folder");
+        let size = format!("size={size}");
+        let status =
+            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at).status();
+        assert!(status.expect("mount is there").success());
+        Some(Self(at.to_owned()))
+    }
+
+    pub fn resize(&self, size: &str) {
+        let size = format!("remount,size={size}");
+        let status = Command::new("mount").args(["-o", &size]).arg(&self.0).status();
+        assert!(status.expect("mount is there").success());
+    }
+
+    /// Shrinks the file system, so that only this many bytes are free.
+    pub fn leave_free(&self, bytes: u64) {
+        let now = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
+        let used = (now.blocks() - now.blocks_free()) * now.fragment_size();
+        self.resize(&(used + bytes).to_string());
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
