@@ -12,7 +12,8 @@
 //! needs one.
 //!
 //! Invariants: at most `max` places are taken. At most `LEAVING_MAX` replaced connections are still closing.
-//! At that limit new connections are refused, so that the number of open sockets is bounded.
+//! At that limit new connections are refused, so that the number of open sockets is bounded. [`Place::evict`] can
+//! exceed it, but opens no socket.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -248,6 +249,26 @@ impl Place {
         }
     }
 
+    /// Takes the slot away, as if it were given to another connection.
+    pub fn evict(&self) {
+        if let Some((places, number)) = &self.of {
+            let mut state = places.state.lock();
+            if state.seats.remove(number).is_some() {
+                state.leaving += 1;
+                self.seat.lost.cancel();
+            }
+        }
+    }
+
+    /// Returns how long the client has been inactive, if it does not read the bytes that the broker sends.
+    #[must_use]
+    pub fn stalled_for(&self) -> Option<Duration> {
+        let (places, _) =
+            self.of.as_ref().filter(|_| self.seat.is_stalled.load(Ordering::Relaxed))?;
+        let us = places.clock.monotonic_us().saturating_sub(self.seat.since_us());
+        Some(Duration::from_micros(us))
+    }
+
     /// Notes that the client has sent a valid command or message.
     pub fn note_valid(&self) {
         self.seat.is_valid.store(true, Ordering::Relaxed);
@@ -265,7 +286,7 @@ impl Place {
     }
 
     /// Sets whether the client has stopped reading the bytes that the broker sends.
-    fn stall(&self, is_stalled: bool) {
+    pub(crate) fn stall(&self, is_stalled: bool) {
         if self.seat.is_stalled.load(Ordering::Relaxed) != is_stalled {
             self.seat.is_stalled.store(is_stalled, Ordering::Relaxed);
             self.touch();

@@ -324,6 +324,28 @@ fn workers_keep_their_places_at_the_limit_of_connections() {
 }
 
 #[test]
+fn workers_that_do_not_read_their_messages_make_room_for_others() {
+    let (_folder, broker) = start(&["--partitions", "1", "--compression", "none"]);
+    // An answer holds five of these messages, which is more than the buffers of a socket hold. The broker has room for
+    // thirteen such answers.
+    let (mut nc, payload) = (broker.connect(), "x".repeat(1_000_000));
+    (0..70).for_each(|_| _ = send(&mut nc, "jobs", &payload));
+    let stall = |_| {
+        let mut worker = broker.connect();
+        worker.send(&format!("RECEIVE|jobs|5|{LONG}"));
+        worker.socket.peek(&mut [0]).expect("the answer begins");
+        worker
+    };
+    let stalled: Vec<_> = (0..13).map(stall).collect();
+    let attempts: Vec<_> = all(&mut nc, "jobs").iter().map(|task| task.receipt.attempt).collect();
+    assert_eq!(attempts, [1; 5]);
+    let is_cut = |mut worker: Nc| {
+        !std::iter::from_fn(|| worker.try_line().ok()?).any(|line| line == "END|5")
+    };
+    assert_eq!(stalled.into_iter().map(is_cut).filter(|is_cut| *is_cut).count(), 1);
+}
+
+#[test]
 fn a_broker_that_is_killed_or_stopped_takes_nothing_out_of_a_workers_hands() {
     let (folder, broker) = start(&ONE);
     let mut nc = broker.connect();

@@ -2,7 +2,7 @@
 
 mod support;
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use support::cluster::Cluster;
-use support::{BrokerProcess, PATIENCE, holds, try_http, wait_for, wait_until};
+use support::{BrokerProcess, Nc, PATIENCE, holds, try_http, wait_for, wait_until};
 
 const JOBS: &str = "/messages/messages/queue/jobs";
 const TOPIC: &str = "/messages/messages/topic";
@@ -304,6 +304,35 @@ fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
         let first = stream.record()["offset"].as_u64().expect("an offset");
         (1..8).for_each(|n| assert_eq!(stream.record()["offset"], first + n));
     }
+}
+
+#[test]
+fn workers_that_do_not_read_their_messages_make_room_for_others() {
+    let (_folder, broker, client) = start(&["--partitions", "1", "--compression", "none"]);
+    // An answer holds five of these messages, which is more than the buffers of a socket hold. The broker has room for
+    // thirteen such answers.
+    let (mut nc, line) =
+        (broker.connect(), format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000)));
+    (0..70).for_each(|_| assert!(nc.ask(&line).starts_with("ACK|")));
+    let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
+    let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
+    let head = "POST / HTTP/1.0\r\nHost: x\r\nX-Amz-Target: AmazonSQS.ReceiveMessage";
+    let sqs = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let stall = |request: &String| {
+        let mut socket = Nc::connect(client.address).socket;
+        socket.write_all(request.as_bytes()).expect("sent");
+        socket.peek(&mut [0]).expect("the answer begins");
+        socket
+    };
+    let stalled: Vec<_> = [rest, sqs].iter().cycle().take(13).map(stall).collect();
+    let (_, got) = client.insist(&format!("GET {JOBS}?max=5"), &Value::Null);
+    let attempts = got["messages"].as_array().expect("messages").iter().map(|one| &one["attempt"]);
+    assert_eq!(attempts.collect::<Vec<_>>(), [1; 5]);
+    let is_cut = |mut socket: &TcpStream| {
+        let mut answer = Vec::new();
+        socket.read_to_end(&mut answer).is_err() || !answer.ends_with(b"]}")
+    };
+    assert_eq!(stalled.iter().filter(|socket| is_cut(socket)).count(), 1);
 }
 
 #[test]

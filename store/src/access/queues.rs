@@ -34,6 +34,12 @@ use crate::writer;
 /// How often a change of settings is tried while other clients change them too.
 const CHANGES_MAX: usize = 16;
 
+/// How a refusal and the audit log name a request for messages.
+const RECEIVE_VERB: &str = "receive from";
+
+/// The usual length of a full answer to a worker, as `Offers` limits it.
+const ANSWER_BYTES: u64 = 4 << 20;
+
 /// A message that a client sends.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
@@ -311,19 +317,37 @@ impl Queue {
         Ok(partition.desk.table().first_with(&self.name, dedup).unwrap_or(offset.0))
     }
 
+    fn check_wanted(&self, wanted: &Wanted) -> Result<(), StoreError> {
+        self.check_work(RECEIVE_VERB)?;
+        if !(1..=RECEIVE_MAX).contains(&wanted.max) {
+            return Err(StoreError::Invalid(format!("ask for 1 to {RECEIVE_MAX} messages")));
+        }
+        at_most("the wait for a message", wanted.wait_ms, WAIT_MS_MAX)?;
+        at_most("a visibility timeout", wanted.hold_ms.unwrap_or(0), HOLD_MS_MAX)
+    }
+
+    /// Estimates the bytes of the messages that [`Self::receive`] would hand out now, from this broker's copy.
+    ///
+    /// # Errors
+    /// When the caller lacks the right, or a value is out of its range.
+    pub fn expected_bytes(&self, wanted: &Wanted) -> Result<usize, StoreError> {
+        self.check_wanted(wanted)?;
+        let partition = self.partition()?.id;
+        let Some(QueueView { counts, bytes, .. }) = self.look(|queue| queue.view(partition))?
+        else {
+            return Ok(0);
+        };
+        let average = bytes / (counts.sent - counts.done).max(1);
+        Ok((average * counts.waiting.min(wanted.max.into())).min(ANSWER_BYTES) as usize)
+    }
+
     /// Hands out messages, after their `take` is durable on a majority. A queue that does not exist counts as empty.
     /// The future may be dropped.
     ///
     /// # Errors
     /// When the caller lacks the right, a value is out of its range, or no leader answers.
     pub async fn receive(&self, wanted: Wanted) -> Result<Tasks, StoreError> {
-        const VERB: &str = "receive from";
-        self.check_work(VERB)?;
-        if !(1..=RECEIVE_MAX).contains(&wanted.max) {
-            return Err(StoreError::Invalid(format!("ask for 1 to {RECEIVE_MAX} messages")));
-        }
-        at_most("the wait for a message", wanted.wait_ms, WAIT_MS_MAX)?;
-        at_most("a visibility timeout", wanted.hold_ms.unwrap_or(0), HOLD_MS_MAX)?;
+        self.check_wanted(&wanted)?;
         let store = &self.access.store;
         control::allow_queues(store).await?;
         let (queue, by) = (self.name.clone(), self.access.caller.to_string());
@@ -331,7 +355,7 @@ impl Queue {
         let forbidden = async {
             while self.access.caller.account_name().is_some() {
                 sleep(GLANCE_WAIT).await;
-                self.check_work(VERB)?;
+                self.check_work(RECEIVE_VERB)?;
             }
             std::future::pending().await
         };
@@ -344,7 +368,7 @@ impl Queue {
             }
         };
         // The right may have been revoked while the worker waited.
-        self.check_work(VERB).map(|()| tasks)
+        self.check_work(RECEIVE_VERB).map(|()| tasks)
     }
 
     /// Finishes messages. Returns for each receipt whether all of its messages have left the queue. That is not so for

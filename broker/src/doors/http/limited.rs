@@ -100,7 +100,8 @@ struct Held {
 }
 
 impl Lease {
-    fn place(&self) -> &Arc<Place> {
+    /// Returns the place that the connection has now.
+    pub(super) fn place(&self) -> &Arc<Place> {
         self.held.messaging.get().or(self.held.known.get()).unwrap_or(&self.held.first)
     }
 

@@ -66,6 +66,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
+use crate::doors::unread::Unread;
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
 use api::Api;
@@ -98,6 +99,8 @@ pub(crate) struct Common {
     events: Arc<Events>,
     api: Api,
     streams: Streams,
+    /// The answers that workers have not read yet, over REST and SQS.
+    unread: Arc<Unread>,
     metrics: Metrics,
     sqs: Sqs,
 }
@@ -169,6 +172,7 @@ impl HttpDoor {
             turns: Turns::new(&clock),
             api: Api::new(clock),
             streams: Streams::default(),
+            unread: Arc::default(),
             metrics: Metrics::new(&telemetry.stats, config.metric_names),
             sqs: Sqs::default(),
             events: telemetry.events,

@@ -268,7 +268,13 @@ async fn serve_client(client: Client, door: Arc<LineDoor>, place: Arc<Place>) ->
     let intake =
         Intake::new(door.clone(), access.clone(), reading, queue, place.clone(), ended.clone());
     let unheard = ended.child_token();
-    let worker = Worker::new(access.clone(), ended.clone(), unheard.clone());
+    let worker = Worker::new(
+        access.clone(),
+        door.unread.clone(),
+        place.clone(),
+        ended.clone(),
+        unheard.clone(),
+    );
     let intake = tokio::spawn(async move {
         let _unheard = unheard.drop_guard();
         intake.read().await

@@ -38,6 +38,7 @@ use aklight_store::Store;
 
 use crate::config::Limits;
 use crate::doors::shared::SharedLines;
+use crate::doors::unread::Unread;
 use crate::places::Places;
 
 pub use intake::Reading;
@@ -64,6 +65,8 @@ pub struct LineDoor {
     /// [`LONG_LINES_BYTES`]. There are always at least two permits. This minimum cannot exceed the memory limit,
     /// because `--max-line` is at most half of that limit.
     long_lines: Arc<Places>,
+    /// The answers that workers have not read yet.
+    unread: Arc<Unread>,
 }
 
 impl LineDoor {
@@ -72,6 +75,6 @@ impl LineDoor {
     pub fn new(store: Arc<Store>, limits: Limits, clock: SharedClock) -> Arc<Self> {
         let places = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
         let long_lines = Places::new(places, LONG_LINE_MIN, clock);
-        Arc::new(Self { store, limits, lines: Arc::default(), long_lines })
+        Arc::new(Self { store, limits, lines: Arc::default(), long_lines, unread: Arc::default() })
     }
 }

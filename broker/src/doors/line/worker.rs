@@ -8,16 +8,19 @@
 //! while the client can still send.
 
 use std::io;
+use std::sync::Arc;
 
 use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
 use aklight_common::wire::{Command, ErrorCode, Reply, WireError};
-use aklight_store::{Access, Queue, StoreError, Tasks, Wanted};
+use aklight_store::{Access, Queue, StoreError, Task, Tasks, Wanted};
 use tokio_util::sync::CancellationToken;
 
 use super::held::Held;
 use super::listing::ListingError;
 use super::outbox::Outbox;
 use super::refusal;
+use crate::doors::unread::{Share, Unread};
+use crate::places::Place;
 
 /// The reason in the history of a message whose worker has left.
 const LEFT: &str = "the worker closed its connection";
@@ -25,6 +28,8 @@ const LEFT: &str = "the worker closed its connection";
 /// What one connection has to do with queues.
 pub(super) struct Worker {
     store: Access,
+    unread: Arc<Unread>,
+    place: Arc<Place>,
     held: Held,
     gathered: Option<Gathered>,
     // Cancelled when the connection has broken, or the broker ends it.
@@ -42,8 +47,14 @@ struct Gathered {
 }
 
 impl Worker {
-    pub(super) fn new(store: Access, ended: CancellationToken, unheard: CancellationToken) -> Self {
-        Self { store, held: Held::default(), gathered: None, ended, unheard }
+    pub(super) fn new(
+        store: Access,
+        unread: Arc<Unread>,
+        place: Arc<Place>,
+        ended: CancellationToken,
+        unheard: CancellationToken,
+    ) -> Self {
+        Self { store, unread, place, held: Held::default(), gathered: None, ended, unheard }
     }
 
     /// Whether the client may hold messages that it received on this connection.
@@ -61,8 +72,13 @@ impl Worker {
             Command::Receive { queue, max, wait_ms, hold_ms } => {
                 let wanted = Wanted { max, wait_ms, hold_ms, whole_groups: false };
                 let queue = self.queue(queue)?;
-                let tasks = self.receive(&queue, wanted, out).await?;
-                return Ok(self.hand_out(queue.name(), &tasks, out).await?);
+                let mut count = 0;
+                if let Some((tasks, share)) = self.receive(&queue, wanted, out).await? {
+                    self.hand_out(queue.name(), &tasks, &share, out).await?;
+                    count = tasks.len() as u64;
+                }
+                out.push(&Reply::End { count, next: None });
+                return Ok(());
             }
             Command::Return { queue, receipt, delay_ms, reason } => {
                 let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
@@ -94,44 +110,59 @@ impl Worker {
         Ok(self.store.queue(name))
     }
 
+    /// Returns `None` if the client has left.
     async fn receive(
         &self,
         queue: &Queue,
         wanted: Wanted,
         out: &mut Outbox,
-    ) -> Result<Tasks, ListingError> {
+    ) -> Result<Option<(Tasks, Share)>, ListingError> {
         // The replies to earlier commands must not wait for this one.
         out.flush().await?;
         if self.ended.is_cancelled() {
-            return Ok(Tasks::default());
+            return Ok(None);
         }
         // The first request does not wait, and is not cancelled. So a client that has closed its sending side gets the
         // messages that are there.
-        let tasks = queue.receive(Wanted { wait_ms: 0, ..wanted.clone() }).await;
-        let tasks = tasks.map_err(|error| refused(&error))?;
+        let receive = |wanted| self.unread.receive(queue, wanted, &self.place);
+        let first = receive(Wanted { wait_ms: 0, ..wanted.clone() }).await;
+        let (tasks, share) = first.map_err(|error| refused(&error))?;
         if !tasks.is_empty() || wanted.wait_ms == 0 {
-            return Ok(tasks);
+            return Ok(Some((tasks, share)));
         }
-        let tasks = self.unheard.run_until_cancelled(queue.receive(wanted)).await;
-        Ok(tasks.transpose().map_err(|error| refused(&error))?.unwrap_or_default())
+        drop(share);
+        let later = self.unheard.run_until_cancelled(receive(wanted)).await;
+        Ok(later.transpose().map_err(|error| refused(&error))?)
     }
 
     async fn hand_out(
         &mut self,
         queue: &QueueName,
         tasks: &Tasks,
+        share: &Share,
         out: &mut Outbox,
     ) -> io::Result<()> {
         // All receipts are remembered before the first is written, because writing may fail.
-        let mut receipts = Vec::new();
-        tasks.iter().for_each(|task| task.receipt.add_to(&mut receipts));
-        receipts.into_iter().for_each(|receipt| self.held.add(queue, receipt));
+        let (mut receipts, mut bytes) = (Vec::new(), 0);
         for task in tasks.iter() {
-            out.push_task(queue.as_str(), &task);
-            out.flush_when_large().await?;
+            task.receipt.add_to(&mut receipts);
+            bytes += size(&task);
         }
-        out.push(&Reply::End { count: tasks.len() as u64, next: None });
-        Ok(())
+        receipts.into_iter().for_each(|receipt| self.held.add(queue, receipt));
+        share.resize(bytes);
+        let writing = async {
+            for task in tasks.iter() {
+                out.push_task(queue.as_str(), &task);
+                out.flush_when_large().await?;
+            }
+            Ok(())
+        };
+        // The memory of an evicted connection counts as free, so the connection must not wait for its client.
+        tokio::select! {
+            biased;
+            written = writing => written,
+            () = self.place.lost().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
     }
 
     /// Whether DONEs were gathered. [`Self::finish`] must be called before any other reply is written.
@@ -199,6 +230,12 @@ impl Worker {
             }
         }
     }
+}
+
+/// Returns about the memory that a message takes.
+fn size(task: &Task<'_>) -> usize {
+    let headers = task.extras.headers().map(|(name, value)| name.len() + value.len());
+    task.group.len() + task.payload.len() + headers.sum::<usize>()
 }
 
 /// Returns the error for a worker. Unlike a PRODUCE, each of its commands can simply be repeated.

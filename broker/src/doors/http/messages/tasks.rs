@@ -14,8 +14,8 @@ use aklight_common::queue::{QueueName, Receipt, header};
 use aklight_store::{Message, Task, Wanted};
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::{Path, Query};
-use axum::http::header::ALLOW;
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::header::{ALLOW, CONTENT_TYPE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
@@ -26,8 +26,9 @@ use super::content::{Content, Encoding, object, one_or_many};
 use super::queues::QueuePath;
 use super::times::{NumberOrText, Span};
 use crate::doors::http::body::Done;
+use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
-use crate::doors::http::{Visitor, guard};
+use crate::doors::http::{Shared, Visitor, guard};
 
 /// The maximum number of attributes of a message. It leaves room for the headers that a queue adds.
 const ATTRIBUTES_MAX: usize = HEADERS_MAX - 10;
@@ -188,7 +189,9 @@ impl From<Task<'_>> for ReceivedMessage {
         description = "Shows that a browser sends this request on purpose. Other programs do not need it")),
     responses((status = 200, description = "The messages, or none if the wait is over", body = Received)))]
 pub(crate) async fn receive(
+    State(shared): State<Shared>,
     Visitor(store): Visitor,
+    ConnectInfo(lease): ConnectInfo<Lease>,
     method: Method,
     headers: HeaderMap,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -208,13 +211,16 @@ pub(crate) async fn receive(
         whole_groups: false,
     };
     let queue = store.queue(name);
-    let tasks = queue.receive(wanted).await?;
+    let (tasks, share) = shared.unread.receive(&queue, wanted, lease.place()).await?;
     if asked.ack == Some(Ack::Auto) && !tasks.is_empty() {
         let mut receipts = Vec::new();
         tasks.iter().for_each(|task| task.receipt.add_to(&mut receipts));
         queue.done(&receipts).await?;
     }
-    Ok(Json(Received { messages: tasks.iter().map(Into::into).collect() }).into_response())
+    let json =
+        serde_json::to_vec(&Received { messages: tasks.iter().map(Into::into).collect() })
+            .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(([(CONTENT_TYPE, "application/json")], share.attach(json.into())).into_response())
 }
 
 #[derive(Deserialize, IntoParams)]

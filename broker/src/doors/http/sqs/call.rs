@@ -5,23 +5,27 @@ use std::sync::Arc;
 use aklight_common::queue::{QueueName, QueueView, Settings};
 use aklight_store::{Access, Queue};
 use axum::http::{HeaderMap, HeaderName, header};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::fault::{Code, Fault};
 use super::names::{self, ACCOUNT};
+use crate::doors::http::limited::Lease;
+use crate::doors::unread::Unread;
 
 /// The region of a request that is not signed. Most examples of AWS use it.
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// The JSON that an action returns, or its error.
-pub(super) type Answer = Result<Vec<u8>, Fault>;
+pub(super) type Answer = Result<Bytes, Fault>;
 
 /// A request that was admitted.
 pub(super) struct Call<'a> {
     pub(super) access: Access,
     pub(super) headers: &'a HeaderMap,
     pub(super) body: &'a [u8],
-    pub(super) is_tls: bool,
+    pub(super) lease: &'a Lease,
+    pub(super) unread: &'a Arc<Unread>,
     pub(super) public_url: Option<&'a str>,
 }
 
@@ -66,7 +70,7 @@ impl<'a> Call<'a> {
         let host = self.header(header::HOST).unwrap_or("localhost");
         let public = self.public_url.and_then(|url| url.strip_prefix("https://"));
         let is_behind_proxy = public.is_some_and(|url| url.split('/').next() == Some(host));
-        let scheme = if self.is_tls || is_behind_proxy { "https" } else { "http" };
+        let scheme = if self.lease.is_tls || is_behind_proxy { "https" } else { "http" };
         format!("{scheme}://{host}/{ACCOUNT}/{name}")
     }
 
@@ -86,10 +90,11 @@ impl<'a> Call<'a> {
 /// Returns an answer with this content.
 pub(super) fn reply(content: &impl Serialize) -> Answer {
     serde_json::to_vec(content)
+        .map(Bytes::from)
         .map_err(|error| Fault::new(Code::InternalFailure, error.to_string()))
 }
 
 /// Returns the answer of an action that has no result.
 pub(super) fn nothing() -> Answer {
-    Ok(b"{}".to_vec())
+    Ok(Bytes::from_static(b"{}"))
 }

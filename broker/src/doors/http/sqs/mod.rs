@@ -96,7 +96,8 @@ pub(super) async fn answer(
             access,
             headers: &head.headers,
             body: &body.map_err(|error| Fault::invalid(error.to_string()))?,
-            is_tls: lease.is_tls,
+            lease: &lease,
+            unread: &shared.unread,
             public_url: shared.config.public_url.as_deref(),
         };
         if target == "AmazonSQS.ReceiveMessage" && call.body.len() as u64 > SHORT_BODY_BYTES {

@@ -79,12 +79,12 @@ pub(super) async fn answer(call: &Call<'_>) -> Answer {
         hold_ms: hold.transpose()?.map(|seconds| seconds * 1000),
         whole_groups: names::is_fifo(queue.name()),
     };
-    let tasks = queue.receive(wanted).await?;
+    let (tasks, share) = call.unread.receive(&queue, wanted, call.lease.place()).await?;
     if tasks.is_empty() {
         return nothing();
     }
     let messages = tasks.iter().map(|task| request.message(call, queue.name(), &task)).collect();
-    reply(&Received { messages })
+    Ok(share.attach(reply(&Received { messages })?))
 }
 
 impl Receive<'_> {
