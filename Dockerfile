@@ -73,6 +73,8 @@ RUN apt-get update \
  && chmod g+w /app/spool /app/data
 COPY --from=build /src/target/dist/aklight /usr/local/bin/
 COPY docker/health /usr/local/bin/aklight-health
+# The licence of Swagger UI, which the program contains, requires this notice.
+COPY LICENSE /usr/share/doc/aklight/
 WORKDIR /app
 # The user is a number, so that an orchestrator can see that it is not root. A new named volume gets the
 # owner of the folder on which it is mounted.

@@ -221,7 +221,7 @@ def prebuilt_context(context, programs):
     """Fills a folder from which the images are built as usual, except that the first stage only copies the programs."""
     for name in ("config", "docker"):
         shutil.copytree(ROOT / name, context / name)
-    for file in (ROOT / "docker-compose.yml", programs / "aklight", programs / "stress"):
+    for file in (ROOT / "docker-compose.yml", ROOT / "LICENSE", programs / "aklight", programs / "stress"):
         shutil.copy(file, context)
     dockerfile = (ROOT / "Dockerfile").read_text()
     later_stages = dockerfile[dockerfile.index(f"FROM {BASES[0]} AS runtime") :]
