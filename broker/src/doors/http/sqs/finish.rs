@@ -71,17 +71,8 @@ pub(super) async fn delete_batch(call: &Call<'_>) -> Answer {
     let batch: Batch<Entry<'_>> = call.read()?;
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing(&batch.queue_url).await?;
-    let (mut results, mut ids, mut receipts) = (Results::new(), Vec::new(), Vec::new());
-    for entry in &batch.entries {
-        match entry.receipt(&queue) {
-            Ok(receipt) => {
-                ids.push(&*entry.id);
-                receipts.push(receipt);
-            }
-            Err(fault) => results.fail(&entry.id, fault),
-        }
-    }
-    if !receipts.is_empty() {
+    let mut results = Results::new();
+    for (ids, receipts) in group(&batch.entries, &queue, &mut results, |_| Ok(())).into_values() {
         note(&mut results, ids, queue.done(&receipts).await?, not_deleted);
     }
     results.reply()
@@ -101,21 +92,31 @@ pub(super) async fn hold_batch(call: &Call<'_>) -> Answer {
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing(&batch.queue_url).await?;
     let mut results = Results::new();
-    let mut by_timeout: BTreeMap<u32, (Vec<&str>, Vec<Receipt>)> = BTreeMap::new();
-    for entry in &batch.entries {
-        match entry.receipt(&queue).and_then(|receipt| Ok((receipt, entry.hold_ms()?))) {
-            Ok((receipt, hold_ms)) => {
-                let (ids, receipts) = by_timeout.entry(hold_ms).or_default();
+    for (hold_ms, (ids, receipts)) in group(&batch.entries, &queue, &mut results, Entry::hold_ms) {
+        note(&mut results, ids, queue.hold(&receipts, hold_ms).await?, not_held);
+    }
+    results.reply()
+}
+
+/// Returns the ids and the receipts of the valid entries, grouped by `key`. Adds the other entries to the results.
+fn group<'a, 'e, K: Ord>(
+    entries: &'a [Entry<'e>],
+    queue: &Queue,
+    results: &mut Results<'a, Done<'a>>,
+    key: impl Fn(&Entry<'e>) -> Result<K, Fault>,
+) -> BTreeMap<K, (Vec<&'a str>, Vec<Receipt>)> {
+    let mut groups: BTreeMap<K, (Vec<&str>, Vec<Receipt>)> = BTreeMap::new();
+    for entry in entries {
+        match entry.receipt(queue).and_then(|receipt| Ok((receipt, key(entry)?))) {
+            Ok((receipt, key)) => {
+                let (ids, receipts) = groups.entry(key).or_default();
                 ids.push(&entry.id);
                 receipts.push(receipt);
             }
             Err(fault) => results.fail(&entry.id, fault),
         }
     }
-    for (hold_ms, (ids, receipts)) in by_timeout {
-        note(&mut results, ids, queue.hold(&receipts, hold_ms).await?, not_held);
-    }
-    results.reply()
+    groups
 }
 
 /// Adds the store's answers for the entries with these ids to the results.
