@@ -5,6 +5,7 @@ mod support;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
+use std::time::Instant;
 
 use aklight_auth::{SECRET_FILE, Secrets};
 use serde_json::{Value, json};
@@ -107,8 +108,10 @@ struct Stream {
 impl Stream {
     /// Returns the name and the data of the next event other than `alive`, or `None` at the end.
     fn next(&mut self) -> Option<(String, Value)> {
-        let mut name = String::new();
+        let (mut name, deadline) = (String::new(), Instant::now() + PATIENCE);
         for line in (&mut self.lines).lines() {
+            // `alive` keeps the timeout of the socket from passing.
+            assert!(Instant::now() < deadline, "no event came in time");
             match line.expect("the stream goes on").split_once(": ") {
                 Some(("id", id)) => id.clone_into(&mut self.id),
                 Some(("event", event)) => event.clone_into(&mut name),

@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use support::cluster::Cluster;
 use support::load::Load;
 use support::voice::{Voice, assert_unharmed, cluster_id, kinds, peers, vote_request};
-use support::{BrokerProcess, Nc, PATIENCE, get, wait_for};
+use support::{BrokerProcess, Nc, PATIENCE, get, wait_for, wait_until};
 
 const SERVES: &str = "serves clients on ";
 
@@ -305,8 +305,8 @@ fn topics_and_queues_are_served_over_https() {
     for data in ["short".to_owned(), "x".repeat(900_000)] {
         let body = json!({"data": data}).to_string();
         client.json(&format!("POST {topic}"), &key, &body);
-        let mut events = std::iter::from_fn(|| stream.events());
-        let event = events.find(|event| event.contains("\"topic\"")).expect("a record");
+        let event =
+            wait_until("a record", || stream.events().filter(|all| all.contains("\"topic\"")));
         assert!(event.contains(&format!("\"data\":\"{data}\"")));
         client.json(&format!("POST {queue}"), &key, &body);
         let message = client.json(&format!("GET {queue}"), &key, "")["messages"][0].take();
