@@ -297,6 +297,28 @@ fn a_stream_continues_after_any_event_without_loss_or_repeat() {
 }
 
 #[test]
+fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
+    let (_folder, _broker, client) = start(&[]);
+    let publish =
+        |topic, n: u32| client.post(&format!("{TOPIC}/{topic}"), json!({"data": n.to_string()}));
+    // The streams of the first round end when the second one begins.
+    for round in [0, 100] {
+        let [mut rare, leaving, mut any] = ["a/x", "a/x", "%2B/x"].map(|to| client.subscribe(to));
+        drop(leaving);
+        for n in round..round + 20 {
+            publish("other", n);
+            publish("a/x", n);
+            assert_eq!(rare.record()["data"], n.to_string());
+        }
+        // This stream begins further back than the broker remembers the places of the topic.
+        let mut late = client.subscribe(&format!("a/x?offset={}", any.id));
+        for n in round..round + 20 {
+            assert_eq!([&any.record()["data"], &late.record()["data"]], [&n.to_string(); 2]);
+        }
+    }
+}
+
+#[test]
 fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
     let (_folder, _broker, client) = start(&[]);
     let (stalled, reading) = (client.subscribe("t"), client.subscribe("t"));
