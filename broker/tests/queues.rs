@@ -180,6 +180,28 @@ fn consecutive_dones_share_a_write_and_are_answered_in_order() {
 }
 
 #[test]
+fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result() {
+    let (_folder, broker) = start(&ONE);
+    let mut nc = broker.connect();
+    let mut names = (0..).map(|number| format!("jobs{number}"));
+    // The leader may begin to write a DONE before it has seen the RECEIVE, so one attempt is not enough.
+    wait_for("a RECEIVE that is served before its DONE is applied", || {
+        let queue = names.next().expect("there is no end");
+        for line in ["g|first", "g|second", "|other", "g|third"] {
+            produce(&mut nc, &format!("PRODUCE|$queue/{queue}|{line}"));
+        }
+        let mut tasks = vec![next(&mut nc, &queue)];
+        for before in 0..3 {
+            let lines =
+                nc.listing(&format!("DONE|{queue}|{}\nRECEIVE|{queue}", tasks[before].receipt));
+            assert_eq!((lines.len(), &*lines[0]), (3, "OK"), "{lines:?}");
+            tasks.push(task(&lines[1]));
+        }
+        payloads(&tasks) == ["first", "other", "second", "third"]
+    });
+}
+
+#[test]
 fn a_message_comes_back_when_its_timeout_has_passed() {
     let (_folder, broker) = start(&ONE);
     let mut nc = broker.connect();

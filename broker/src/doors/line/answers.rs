@@ -153,7 +153,7 @@ impl Answers {
     ) -> io::Result<Wake> {
         let queued = queue.try_recv();
         if queued.is_err() && self.worker.has_gathered() {
-            self.finish().await;
+            self.finish(b"").await;
         }
         match queued {
             Ok(queued) => return Ok(Wake::Work(queued)),
@@ -211,7 +211,7 @@ impl Answers {
         if self.worker.has_gathered()
             && !matches!(&work, Work::Done(queue, receipts) if self.worker.can_gather(queue, receipts))
         {
-            self.finish().await;
+            self.finish(if let Work::Command(line) = &work { line } else { b"" }).await;
         }
         match work {
             Work::Done(queue, receipts) => self.worker.gather(queue, &receipts),
@@ -223,8 +223,8 @@ impl Answers {
     }
 
     /// Answers the DONEs that were gathered. The box keeps the task of every other client small.
-    async fn finish(&mut self) {
-        let refused = Box::pin(self.worker.finish(&mut self.out)).await;
+    async fn finish(&mut self, next: &[u8]) {
+        let refused = Box::pin(self.worker.finish(next, &mut self.out)).await;
         self.door.store.stats().commands_refused.inc_by(refused);
     }
 

@@ -1,7 +1,8 @@
 //! Answers the commands of a worker: RECEIVE, DONE, RETURN and HOLD.
 //!
 //! Consecutive DONEs for one queue are gathered while more commands are waiting, and are carried out with one request
-//! to the store. So they share one write to the disk.
+//! to the store. So they share one write to the disk. A RECEIVE that follows them shares it too, which doubles the rate
+//! of a worker that waits for the disk.
 //!
 //! TCP does not say whether a client has left or has only closed its sending side. In both cases it cannot finish a
 //! message on this connection, and a message that is handed to it loses an attempt. A RECEIVE therefore waits only
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
 use aklight_common::wire::{Command, ErrorCode, Reply, WireError};
 use aklight_store::{Access, Queue, StoreError, Task, Tasks, Wanted};
+use futures_util::future::join;
 use tokio_util::sync::CancellationToken;
 
 use super::held::Held;
@@ -32,6 +34,8 @@ pub(super) struct Worker {
     place: Arc<Place>,
     held: Held,
     gathered: Option<Gathered>,
+    /// The answer to the next command, if it is a RECEIVE that ran together with the DONEs before it.
+    early: Option<Result<(Tasks, Share), WireError>>,
     // Cancelled when the connection has broken, or the broker ends it.
     ended: CancellationToken,
     // Cancelled when the broker reads no further command from the connection.
@@ -54,7 +58,16 @@ impl Worker {
         ended: CancellationToken,
         unheard: CancellationToken,
     ) -> Self {
-        Self { store, unread, place, held: Held::default(), gathered: None, ended, unheard }
+        Self {
+            store,
+            unread,
+            place,
+            held: Held::default(),
+            gathered: None,
+            early: None,
+            ended,
+            unheard,
+        }
     }
 
     /// Whether the client may hold messages that it received on this connection.
@@ -112,11 +125,14 @@ impl Worker {
 
     /// Returns `None` if the client has left.
     async fn receive(
-        &self,
+        &mut self,
         queue: &Queue,
         wanted: Wanted,
         out: &mut Outbox,
     ) -> Result<Option<(Tasks, Share)>, ListingError> {
+        if let Some(early) = self.early.take() {
+            return Ok(Some(early?));
+        }
         // The replies to earlier commands must not wait for this one.
         out.flush().await?;
         if self.ended.is_cancelled() {
@@ -186,10 +202,26 @@ impl Worker {
         gathered.counts.push(receipts.len());
     }
 
-    /// Carries out the DONEs that were gathered, and answers each. Returns how many were refused.
-    pub(super) async fn finish(&mut self, out: &mut Outbox) -> u64 {
+    /// Receives without waiting, if the line is a RECEIVE. Returns `None` if there is no message, because the DONEs
+    /// before it may release the next message of a group.
+    async fn receive_early(&self, line: &[u8]) -> Option<Result<(Tasks, Share), WireError>> {
+        let command = Command::decode(line).ok().filter(|_| !self.ended.is_cancelled())?;
+        let Command::Receive { queue, max, hold_ms, .. } = command else { return None };
+        let wanted = Wanted { max, wait_ms: 0, hold_ms, whole_groups: false };
+        match self.unread.receive(&self.queue(queue).ok()?, wanted, &self.place).await {
+            Ok((tasks, _)) if tasks.is_empty() => None,
+            received => Some(received.map_err(|error| refused(&error))),
+        }
+    }
+
+    /// Carries out the DONEs that were gathered, and answers each. Returns how many were refused. `next` is the line of
+    /// the command that the caller answers next, or empty.
+    pub(super) async fn finish(&mut self, next: &[u8], out: &mut Outbox) -> u64 {
         let Some(Gathered { queue, receipts, counts }) = self.gathered.take() else { return 0 };
-        let effects = match self.store.queue(queue.clone()).done(&receipts).await {
+        let of_done = self.store.queue(queue.clone());
+        let (effects, early) = join(of_done.done(&receipts), self.receive_early(next)).await;
+        self.early = early;
+        let effects = match effects {
             Ok(effects) => effects,
             Err(error) => {
                 let refusal = Reply::Err(refused(&error));
