@@ -40,7 +40,7 @@ impl Shared {
     pub(crate) fn read_part(&self, at: Offset, to: Offset) -> Option<StoredPart> {
         let segment = {
             let state = self.state.read();
-            if at < state.start_offset() || state.tail.since_offset(at).is_some() {
+            if at < state.first_readable() || state.tail.since_offset(at).is_some() {
                 return None;
             }
             let behind = state.segments.partition_point(|segment| segment.base_offset <= at);

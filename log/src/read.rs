@@ -152,8 +152,8 @@ impl Shared {
         }
         {
             let state = self.state.read();
-            if from < state.start_offset() {
-                return Err(ReadError::Purged { asked: from.0, first: state.start_offset() });
+            if from < state.first_readable() {
+                return Err(ReadError::Purged { asked: from.0, first: state.first_readable() });
             }
             if from > state.end_offset {
                 return Err(ReadError::BeyondEnd { asked: from.0, end: state.end_offset });

@@ -115,7 +115,7 @@ impl Shared {
             purged: state.purged.map(|point| (point.term, point.index)),
             first: state.first_index(),
             last: state.last,
-            start_offset: state.start_offset(),
+            start_offset: state.first_readable(),
             end_offset: state.end_offset,
             // A truncation may have removed entries after `flushed` was read and before `state` was locked.
             flushed: flushed.min(state.last.map(|last| last.1)),
@@ -167,6 +167,8 @@ pub(crate) struct LogState {
     pub planned_bytes: u64,
     pub tail: Tail,
     pub purged: Option<Point>,
+    /// Readers get no record before this offset (`Log::hide_before`).
+    pub hidden: Offset,
     pub last: Option<(Term, RaftIndex)>,
     pub end_offset: Offset,
     /// Time of the last record.
@@ -194,6 +196,7 @@ impl LogState {
             segments: segments.into(),
             tail: Tail::default(),
             purged,
+            hidden: Offset(0),
             last,
             end_offset,
             last_time_us,
@@ -213,6 +216,11 @@ impl LogState {
     pub(crate) fn start_offset(&self) -> Offset {
         let first = self.segments.front().map_or(self.end_offset, |segment| segment.base_offset);
         self.purged.map_or(first.min(self.end_offset), |point| point.end_offset)
+    }
+
+    /// Returns the first offset that a reader may ask for.
+    pub(crate) fn first_readable(&self) -> Offset {
+        self.start_offset().max(self.hidden)
     }
 
     /// Returns the first entry in the log, or the one that is expected next if the log is empty.

@@ -41,8 +41,8 @@ impl LogStore {
         Self { log, state, terms, peers }
     }
 
-    /// Whether damaged entries are lost for good. The state machine alone cannot tell: at a start without a checkpoint,
-    /// entries are read before it has applied any membership.
+    /// Whether no other broker has a copy. The membership does not suffice, because a start without a checkpoint reads
+    /// entries before it has applied any membership.
     fn has_only_copy(&self) -> bool {
         self.state.is_alone() && self.peers.others().is_empty()
     }

@@ -387,6 +387,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
+        self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
         self.restore(&snapshot)?;
         {
             let mut progress = self.progress.lock();

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_common::record::Body;
+use aklight_common::record::{Body, BodyBuilder, Record};
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 use aklight_log::disk::MemoryDisk;
-use aklight_log::{Batch, BatchKind, Log, LogOptions, RealDisk};
+use aklight_log::{Batch, BatchKind, Log, LogOptions, ReadError, RealDisk};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending, ready};
@@ -160,8 +160,10 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     let leader = Group::start(group_on(1, log, alone(1)));
     let leader = leader.await.expect("it leads");
     for _ in 0..9 {
-        let command = Proposal::command(Bytes::from_static(b"x"), 1);
-        leader.write(command, Duration::from_secs(9)).await.expect("it is written");
+        let mut body = BodyBuilder::default();
+        body.push(&Record::new("t", b"", b"x"));
+        let proposed = leader.propose(Proposal::records(body.finish()), leader.view().term).await;
+        leader.committed(proposed.expect("it is taken")).await.expect("it is written");
     }
     leader.purge(leader.applied().expect("something is")).await.expect("purged");
     let snapshot = leader.state.clone().get_current_snapshot().await.expect("it can be told");
@@ -180,6 +182,8 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
     let mut copy = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
     copy.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("it is installed");
+    let stale = log.read_offsets(Offset(0), Offset(1), 1000);
+    assert!(matches!(stale, Err(ReadError::Purged { .. })), "{stale:?}");
     // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
     // purge instead.
     let copy = Group::start(group_on(2, log.clone(), Begin::Join)).await.expect("it starts again");
@@ -345,11 +349,11 @@ async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() 
         let (group, machine) = keeping(with_raft).await;
         let (mut proposed, mut answers) = (Vec::new(), Vec::new());
         for number in 1..=100 {
-            let mut body = aklight_common::record::BodyBuilder::default();
+            let mut body = BodyBuilder::default();
             // The batch size varies so that both ways of writing are tested: only small batches are written in the
             // caller's thread.
             for _ in 0..=number % 5 {
-                body.push(&aklight_common::record::Record::new("t", b"", &[number; 5_000]));
+                body.push(&Record::new("t", b"", &[number; 5_000]));
             }
             let proposal = Proposal::records(body.finish());
             proposed.push(group.propose(proposal, group.view().term).await.expect("it is taken"));
