@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use support::cluster::Cluster;
-use support::{BrokerProcess, Nc, PATIENCE, holds, try_http, wait_for, wait_until};
+use support::{BrokerProcess, Nc, PATIENCE, TWO_SEGMENTS, holds, try_http, wait_for, wait_until};
 
 const JOBS: &str = "/messages/messages/queue/jobs";
 const TOPIC: &str = "/messages/messages/topic";
@@ -316,6 +316,19 @@ fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
             assert_eq!([&any.record()["data"], &late.record()["data"]], [&n.to_string(); 2]);
         }
     }
+}
+
+#[test]
+fn a_stream_that_begins_far_before_the_kept_records_is_told_of_the_gap() {
+    let (folder, broker, client) = start(&TWO_SEGMENTS);
+    let records: Value = (0..200).map(|_| json!({"data": "x".repeat(4000)})).collect();
+    (0..8).for_each(|_| drop(client.post(&format!("{TOPIC}/t"), records.clone())));
+    // Retention runs at once when a broker starts.
+    broker.terminate();
+    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+    wait_for("a purge", || broker.connect().ask("FETCH|t|0|0|1|0").starts_with("ERR|"));
+    let mut stream = Client { address: broker.http, ..client }.subscribe("t?offset=0:0");
+    assert_eq!(stream.next().expect("an event").0, "gap");
 }
 
 #[test]

@@ -261,7 +261,8 @@ impl Due<'_> {
         pushed: &mut Pushed,
     ) -> Result<Offset, StoreError> {
         let end = self.end;
-        if !reader::is_near(self.from, end) {
+        // The index would skip deleted records silently. A read reports them as a gap.
+        if !reader::is_near(self.from, end) && self.from >= partition.start() {
             // The search for the next wanted record locks the log's index, so it must be short. If it takes too long,
             // `wanted` accepts any topic, which ends the search. Unwanted records are filtered out later.
             let wanted = |topic: &str| self.is_out_of_time() || self.is_wanted(topic);
