@@ -239,8 +239,7 @@ impl Foundation<'_> {
         expect_peers(config, known)?;
         let has_begun = metadata.bounds().last.is_some();
         let begin = cluster::join(door, data_dir, peers, &config.peers, has_begun, events).await?;
-        let metadata = self.whole_metadata(metadata, report).await?;
-        let sessions = self.metadata(metadata, begin.clone()).await?;
+        let sessions = self.metadata((metadata, report), &begin).await?;
         expect_peers(config, sessions.group().voters())?;
         let own = BrokerInfo {
             incarnation: data_dir.identity().incarnation,
@@ -261,17 +260,28 @@ impl Foundation<'_> {
         Ok((sessions, partitions, own))
     }
 
+    /// Starts a group. Returns `None` if the caller must open the log again, to repair damage that the start has found.
+    /// The first opening can miss damage, because it does not read every segment.
     async fn start(
         &self,
         id: GroupId,
         log: Log,
         machine: Arc<dyn Machine>,
-        begin: Begin,
-    ) -> Result<Group, NodeError> {
-        let peers = self.peers.clone();
-        let group = Group::start(GroupConfig { id, log, machine, peers, begin }).await?;
-        self.door.run(group.clone());
-        Ok(group)
+        begin: &Begin,
+    ) -> Result<Option<Group>, NodeError> {
+        let (peers, begin) = (self.peers.clone(), begin.clone());
+        match Group::start(GroupConfig { id, log: log.clone(), machine, peers, begin }).await {
+            Ok(group) => {
+                self.door.run(group.clone());
+                Ok(Some(group))
+            }
+            Err(error) if log.has_found_damage() && !self.peers.others().is_empty() => {
+                tracing::warn!(%error, "the log is damaged: opening it again to repair it");
+                log.close();
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Repairs any damage in the metadata's log with entries fetched from other brokers, and returns the log. If there
@@ -338,9 +348,19 @@ impl Foundation<'_> {
         }
     }
 
-    async fn metadata(&self, log: Log, begin: Begin) -> Result<Arc<Sessions>, NodeError> {
-        let machine = Arc::new(MetadataMachine::new(log.clone()));
-        let group = self.start(GroupId::Metadata, log, machine.clone(), begin).await?;
+    async fn metadata(
+        &self,
+        mut opened: (Log, OpenReport),
+        begin: &Begin,
+    ) -> Result<Arc<Sessions>, NodeError> {
+        let (machine, group) = loop {
+            let log = self.whole_metadata(opened.0, opened.1).await?;
+            let machine = Arc::new(MetadataMachine::new(log.clone()));
+            if let Some(group) = self.start(GroupId::Metadata, log, machine.clone(), begin).await? {
+                break (machine, group);
+            }
+            opened = self.open(&GroupId::Metadata.to_string(), &self.data_dir.metadata()).await?;
+        };
         let expiry = Expiry(self.config.consumer_expiry);
         let sessions = Arc::new(Sessions::new(group, machine, self.stamp.clone(), expiry));
         self.door.set_sessions(sessions.clone());
@@ -428,21 +448,11 @@ impl Foundation<'_> {
             self.door.rest(group_id, log.clone(), committed_hint(&log));
             let machine = RecordMachine::new(self.stamp.clone(), shared.commits.clone());
             let machine = Arc::new(machine);
-            match self.start(group_id, log.clone(), machine.clone(), begin.clone()).await {
-                Ok(group) => {
-                    // This broker votes in the group, but must not lead it yet, because records are accepted only when
-                    // all partitions are running.
-                    group.may_lead(false);
-                    break (log, machine, group);
-                }
-                // The log is damaged. This was not noticed when it was opened, because opening does not read every
-                // segment. The next opening reports the damage that was just found, and the lost entries are then
-                // fetched from other brokers.
-                Err(error) if log.has_found_damage() && !self.peers.others().is_empty() => {
-                    tracing::warn!(%error, "the log is damaged: opening it again to repair it");
-                    log.close();
-                }
-                Err(error) => return Err(error),
+            if let Some(group) = self.start(group_id, log.clone(), machine.clone(), &begin).await? {
+                // This broker votes in the group, but must not lead it yet, because records are accepted only when all
+                // partitions are running.
+                group.may_lead(false);
+                break (log, machine, group);
             }
         };
         let peers = self.peers.clone();
