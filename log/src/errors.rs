@@ -154,9 +154,9 @@ pub enum NoRoom {
 }
 
 impl NoRoom {
-    /// Whether the refused `bytes` would leave at least half of the reserve free.
+    /// Whether the refused `bytes` would leave at least `percent` of the reserve free.
     #[must_use]
-    pub const fn leaves_half_of_reserve(&self, bytes: u64) -> bool {
-        matches!(self, Self::Full { free, needed, .. } if *free >= *needed / 2 + bytes)
+    pub const fn leaves_of_reserve(&self, percent: u64, bytes: u64) -> bool {
+        matches!(self, Self::Full { free, needed, .. } if *free >= *needed / 100 * percent + bytes)
     }
 }

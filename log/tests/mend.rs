@@ -779,33 +779,42 @@ fn a_real_disk_is_mended_too() {
 fn a_log_begins_after_the_purge_of_another_copy_in_spite_of_a_crash_at_any_step() {
     let (disk, healthy) = filled();
     disk.flip_bit(&segment_paths(&disk)[0], 8 * 300);
-    // The other copy continues beyond this log, and may have purged beyond it too.
-    let other = replaced_from(&healthy, 20, 6, 5);
+    let damaged = lacks(&disk).left[0].from_index.0 as usize;
+    // A later leader has replaced the last entries of this log, and the other copy continues beyond it.
+    let other = replaced_from(&healthy, 17, 9, 5);
     let (start, mut steps) = (disk.crash(0), 0);
-    for upto in 5..other.len() - 1 {
+    for upto in damaged..other.len() - 1 {
         let last = other[upto].header;
         let purged = Point { term: last.term, index: last.index, end_offset: last.end_offset() };
-        let (kept, what) = (&other[upto + 1..], format!("up to {upto}"));
         for step in 0.. {
-            let trial = start.kill();
+            let (trial, what) = (start.kill(), format!("up to {upto}, step {step}"));
             trial.stop_after(step);
             let result = begin_after(&trial, dir(), purged, b"state");
             let after = trial.crash(steps);
             steps += 1;
-            if lacks(&after).left.first().is_some_and(|hole| hole.from_index <= purged.index) {
-                assert!(result.is_err(), "{what}");
+            if lacks(&after).first <= purged.index {
+                assert!(
+                    result.is_err() && lacks(&after).left[0].from_index <= purged.index,
+                    "{what}"
+                );
                 begin_after(&after, dir(), purged, b"state").expect("it is repeated");
             }
             let found = lacks(&after);
-            assert_eq!(found.left.is_empty(), upto >= 19, "{what}, step {step}: {found:?}");
-            mend_with(&after, &runs_for(&found, kept)).expect("the hole is filled");
-            let (log, report) = open(&after, small_segments());
-            assert!(report.is_clean() && report.lost_end.is_none(), "{what}, {step}: {report:?}");
+            let is_intact = upto > damaged && upto < 17;
+            assert!(found.left.is_empty() || !is_intact, "{what}: {found:?}");
+            mend_with(&after, &runs_for(&found, &other[upto + 1..])).expect("the hole is filled");
+            assert_eq!(lacks(&after).left, [], "{what}: {found:?}");
+            let (log, _) = open(&after, small_segments());
             let checkpoint = log.read_checkpoint().expect("it is read");
-            assert_eq!(checkpoint, Some((purged.index, b"state".to_vec())), "{what}, step {step}");
-            let read = read_good(&log);
-            assert_eq!(read, kept[..read.len()], "{what}, step {step}");
-            assert!(upto + 1 + read.len() >= 20, "{what}, step {step}: entries are lost");
+            assert_eq!(checkpoint, Some((purged.index, b"state".to_vec())), "{what}");
+            // The log keeps the entries after the mark, unless they do not continue the other copy.
+            let kept = read_good(&log);
+            match upto {
+                ..17 => assert_eq!(kept, healthy[upto + 1..], "{what}"),
+                _ => assert!(other[upto + 1..].starts_with(&kept), "{what}"),
+            }
+            let next = (upto + 1 + kept.len()) as u64;
+            append(&log, vec![records(next, 9, 2, 20)]).expect("appended");
             log.close();
             if result.is_ok() {
                 break;

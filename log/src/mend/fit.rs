@@ -14,6 +14,7 @@ use aklight_common::{Offset, RaftIndex};
 use super::holes::{Hole, first_index};
 use super::{MendError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
+use crate::marks::Point;
 use crate::recovery::Recovered;
 use crate::report::Damage;
 use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
@@ -225,6 +226,12 @@ impl Own<'_> {
             file: self.segment.path.clone(),
         }
     }
+}
+
+/// Whether the log can read the entry at `point`, and it is the same entry. All entries before it are then the same too.
+pub(super) fn holds(found: &Recovered, point: Point) -> Result<bool, MendError> {
+    let own = entries(found, point.index, point.index)?;
+    Ok(own.get(&point.index).is_some_and(|own| own.header.term == point.term))
 }
 
 /// Returns the readable entries from `from` up to and including `upto`.

@@ -43,6 +43,10 @@ const FETCH_BYTES: usize = 32 << 20;
 /// thousands of damaged ranges would get no repair until the entries for all ranges were fetched.
 const HOLES_MAX: usize = 1000;
 
+/// How long a repair waits for brokers that do not answer, if those that answer have purged the lost entries. A broker
+/// that is restarting may keep more records than they do.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
 /// How often a broker that cannot repair its log reports what it waits for.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
@@ -64,7 +68,7 @@ impl Mender<'_> {
     /// # Errors
     /// When this broker's own disk fails.
     pub async fn mend(&self, id: GroupId, dir: &Path) -> Result<(), MendError> {
-        let mut told_at: Option<Instant> = None;
+        let (began, mut told_at) = (Instant::now(), None::<Instant>);
         // The repair fetches the damaged entries from another broker, plus `in_front` entries before the first damaged
         // range. Comparing these extra entries shows where this log and the other broker's log diverge.
         let mut in_front = 1;
@@ -102,8 +106,8 @@ impl Mender<'_> {
                 }
                 Err(why) => why,
             };
-            if self.skip_purged(id, dir, &self.wanted(&lacking, &lacking.left[0], in_front)).await?
-            {
+            let wanted = self.wanted(&lacking, &lacking.left[0], in_front);
+            if self.skip_purged(id, dir, &wanted, began.elapsed() < SILENCE_MAX).await? {
                 (in_front, useless) = (1, None);
                 lacking = self.write(dir, Vec::new()).await?;
                 continue;
@@ -149,40 +153,47 @@ impl Mender<'_> {
         }
     }
 
-    /// Looks for a broker that has purged the first wanted entry. If one is found, this log is purged as far as that
-    /// broker's, and the result is true.
+    /// Purges this log as far as the other broker that has purged least, if all have purged the first wanted entry.
+    /// Returns whether it did. Brokers that do not answer are left out unless `needs_all` is set.
     async fn skip_purged(
         &self,
         id: GroupId,
         dir: &Path,
         wanted: &Wanted<'_>,
+        needs_all: bool,
     ) -> Result<bool, MendError> {
+        let mut snapshots = Vec::new();
         for peer in self.peers.others() {
-            let Some((last, state)) = self.snapshot_of(peer.id, id, wanted).await else { continue };
-            self.on_disk(dir, move |disk, dir| aklight_log::begin_after(disk, dir, last, &state))
-                .await?;
-            let text = format!(
-                "{id} now starts at offset {}, as on broker {}, whose retention has deleted the damaged records",
-                last.end_offset, peer.id
-            );
-            self.events.info("mend", text);
-            return Ok(true);
+            match self.snapshot_of(peer.id, id, wanted).await {
+                Ok(Some((last, state))) => snapshots.push((last, state, peer.id)),
+                Err(_) if !needs_all => {}
+                Ok(None) | Err(_) => return Ok(false),
+            }
         }
-        Ok(false)
+        let Some((last, state, peer)) = snapshots.into_iter().min() else { return Ok(false) };
+        self.on_disk(dir, move |disk, dir| aklight_log::begin_after(disk, dir, last, &state))
+            .await?;
+        let text = format!(
+            "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the damaged records",
+            last.end_offset
+        );
+        self.events.info("mend", text);
+        Ok(true)
     }
 
-    /// Asks `peer` for a snapshot that covers the first wanted entry. Returns it with its last entry.
+    /// Returns a snapshot of `peer` with its last entry, or `None` if `peer` has not purged the first wanted entry.
     async fn snapshot_of(
         &self,
         peer: BrokerId,
         id: GroupId,
         wanted: &Wanted<'_>,
-    ) -> Option<(Point, Bytes)> {
-        let body = to_json(&EntriesWanted { from: wanted.from, to: wanted.end() }).ok()?;
-        let answer = self.peers.call(peer, id, Kind::Purged, body, ANSWER_WAIT).await.ok()?;
-        let state = get_bytes(&mut open(answer).ok()?).ok()?;
-        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= wanted.from)?;
-        Some((last, state))
+    ) -> Result<Option<(Point, Bytes)>, PeerError> {
+        let body = to_json(&EntriesWanted { from: wanted.from, to: wanted.end() })?;
+        let answer = self.peers.call(peer, id, Kind::Purged, body, ANSWER_WAIT).await?;
+        let state = open(answer).and_then(|mut answer| get_bytes(&mut answer));
+        let state = state.map_err(|error| PeerError::Refused(error.to_string()))?;
+        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= wanted.from);
+        Ok(last.map(|last| (last, state)))
     }
 
     async fn write(&self, dir: &Path, runs: Vec<Vec<Batch>>) -> Result<MendReport, MendError> {

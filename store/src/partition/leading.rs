@@ -318,12 +318,13 @@ impl Leading {
     }
 }
 
-/// Refuses the records for which the disk has no room, and returns the others. The leader's own records may use half
+/// Refuses the records for which the disk has no room, and returns the others. The leader's own records may use most
 /// of the reserve, because a queue on a full disk can only be emptied by writing them.
 #[cold]
 fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
-    let has_half = full.leaves_half_of_reserve(parcel.len() as u64);
-    let keep = |waiting: &Waiting| has_half && waiting.is_own();
+    // The copies of partitions that other brokers lead may have used half of the reserve.
+    let has_room = full.leaves_of_reserve(25, parcel.len() as u64);
+    let keep = |waiting: &Waiting| has_room && waiting.is_own();
     parcel.keep(keep, |_| ProduceError::NoRoom(full.to_string()))
 }
 

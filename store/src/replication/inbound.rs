@@ -90,11 +90,11 @@ impl Group {
         let requests = bodies.scan((), move |(), body| {
             // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
-            // when there is room. A follower uses half of its reserve, as the leader does for the facts of queues.
-            // Otherwise workers could not empty a queue when the disks of all brokers fill together.
+            // when there is room. A follower uses half of its reserve. Otherwise it would refuse the facts of queues,
+            // and workers could not empty a queue when the disks of all brokers fill together.
             let bytes = body.len() as u64;
             if let Err(full) = group.log.check_room(bytes)
-                && !full.leaves_half_of_reserve(bytes)
+                && !full.leaves_of_reserve(50, bytes)
             {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
@@ -155,17 +155,17 @@ impl Group {
         committed_entries(&self.log, committed, from, to)
     }
 
-    /// Returns the snapshot that replaces the entry `index`, for a broker that repairs its copy.
+    /// Returns the snapshot that replaces the entry `index`, for a broker that repairs its copy. The bytes are empty
+    /// if this broker has not purged that entry.
     ///
     /// # Errors
-    /// When this broker has not purged that entry.
+    /// When the snapshot cannot be encoded.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         let snapshot = match self.log.bounds().purged {
             Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
             _ => Ok(None),
         };
-        let snapshot = snapshot.map_err(refused)?.map(|snapshot| snapshot.snapshot);
-        snapshot.ok_or_else(|| refused(format!("it has not purged entry {index}")))
+        Ok(snapshot.map_err(refused)?.map(|snapshot| snapshot.snapshot).unwrap_or_default())
     }
 }
 
