@@ -12,8 +12,8 @@
 //! needs one.
 //!
 //! Invariants: at most `max` places are taken. At most `LEAVING_MAX` replaced connections are still closing.
-//! At that limit new connections are refused, so that the number of open sockets is bounded. [`Place::evict`] can
-//! exceed it, but opens no socket.
+//! At that limit new connections are refused, so that the number of open sockets is bounded. [`Place::evict`]
+//! ignores this limit, because no new connection takes the place.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -80,6 +80,8 @@ struct Seat {
     produces: AtomicBool,
     is_served: AtomicBool,
     is_stalled: AtomicBool,
+    /// When `is_stalled` last changed. Bytes that the client sends do not renew this time.
+    stalled_us: AtomicU64,
     lost: CancellationToken,
 }
 
@@ -194,6 +196,7 @@ impl Seat {
             produces: AtomicBool::new(false),
             is_served: AtomicBool::new(true),
             is_stalled: AtomicBool::new(false),
+            stalled_us: AtomicU64::new(now_us),
             lost: CancellationToken::new(),
         }
     }
@@ -260,13 +263,13 @@ impl Place {
         }
     }
 
-    /// Returns how long the client has been inactive, if it does not read the bytes that the broker sends.
+    /// Returns how long the client has not read the bytes that wait for it, or `None` if no bytes wait.
     #[must_use]
     pub fn stalled_for(&self) -> Option<Duration> {
         let (places, _) =
             self.of.as_ref().filter(|_| self.seat.is_stalled.load(Ordering::Relaxed))?;
-        let us = places.clock.monotonic_us().saturating_sub(self.seat.since_us());
-        Some(Duration::from_micros(us))
+        let stalled_us = self.seat.stalled_us.load(Ordering::Relaxed);
+        Some(Duration::from_micros(places.clock.monotonic_us().saturating_sub(stalled_us)))
     }
 
     /// Notes that the client has sent a valid command or message.
@@ -288,8 +291,9 @@ impl Place {
     /// Sets whether the client has stopped reading the bytes that the broker sends.
     pub(crate) fn stall(&self, is_stalled: bool) {
         if self.seat.is_stalled.load(Ordering::Relaxed) != is_stalled {
-            self.seat.is_stalled.store(is_stalled, Ordering::Relaxed);
             self.touch();
+            self.seat.stalled_us.store(self.seat.since_us(), Ordering::Relaxed);
+            self.seat.is_stalled.store(is_stalled, Ordering::Relaxed);
         }
     }
 

@@ -8,7 +8,7 @@
 //! - Other requests reserve nothing, because thousands of them may wait for a message. Their answers count too, and
 //!   may exceed [`ROOM_BYTES`]. Beyond [`BYTES_MAX`], the connections that have stalled longest are closed at once.
 //!
-//! The messages of a closed connection come back after their visibility timeout, like those of any lost answer.
+//! The messages of a closed connection come back after their visibility timeout, unless `ack=auto` finished them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -136,7 +136,7 @@ impl Watches {
         let (id, end) = (partition.id, partition.end());
         let batches = reader::read(partition, self.scanned(id), end).unwrap_or_default();
         let (tree, mut met) = (&mut self.patterns.lock().tree, 0);
-        // The position is read again, because the previous scanner may have been running until now.
+        // The position is read again under the lock, because a scanner that is being stopped can still change it.
         let mut from = self.scanned(id);
         let mut is_complete = !batches.is_empty();
         for batch in &batches {

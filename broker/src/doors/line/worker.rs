@@ -202,8 +202,8 @@ impl Worker {
         gathered.counts.push(receipts.len());
     }
 
-    /// Receives without waiting, if the line is a RECEIVE. Returns `None` if there is no message, because the DONEs
-    /// before it may release the next message of a group.
+    /// Receives without waiting, if the line is a RECEIVE. Returns `None` if there is no message. The RECEIVE then runs
+    /// again after the DONEs, which may release the next message of a group.
     async fn receive_early(&self, line: &[u8]) -> Option<Result<(Tasks, Share), WireError>> {
         let command = Command::decode(line).ok().filter(|_| !self.ended.is_cancelled())?;
         let Command::Receive { queue, max, hold_ms, .. } = command else { return None };
