@@ -47,6 +47,9 @@ pub enum Fact {
         messages: Vec<Receipt>,
         /// The timeout, counted from now.
         hold_ms: u32,
+        /// Whether the receipt of an earlier attempt counts too, as in SQS. It cannot make a timeout shorter.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        any_attempt: bool,
     },
     /// Messages begin to move to another queue.
     Move {

@@ -188,11 +188,16 @@ impl Queue {
                     });
                 }
             }
-            Fact::Hold { messages, hold_ms } => {
+            Fact::Hold { messages, hold_ms, any_attempt } => {
                 for held in messages {
-                    self.change(held.ids(), holds(held), now, |_, _, each| {
-                        each.state = State::InHand { hold_ms };
-                    });
+                    self.change(
+                        held.ids(),
+                        may_hold(held, hold_ms, any_attempt),
+                        now,
+                        |_, _, each| {
+                            each.state = State::InHand { hold_ms };
+                        },
+                    );
                 }
             }
             Fact::Move { messages, to, dead } => {
@@ -270,8 +275,9 @@ impl Queue {
             Fact::Back { messages, .. } => {
                 messages.iter().map(|r| count(r, &|e| e.attempts == r.attempt) == r.count).collect()
             }
-            Fact::Hold { messages, .. } => {
-                messages.iter().map(|r| count(r, &holds(*r)) == r.count).collect()
+            Fact::Hold { messages, hold_ms, any_attempt } => {
+                let test = |receipt| may_hold(receipt, *hold_ms, *any_attempt);
+                messages.iter().map(|r| count(r, &test(*r)) == r.count).collect()
             }
             Fact::Settings { settings, .. } => vec![*settings == *self.settings],
             _ => Vec::new(),
@@ -382,4 +388,12 @@ impl Queue {
 /// Returns a test for messages that are in hand in the attempt of this receipt.
 fn holds(receipt: Receipt) -> impl Fn(&Each) -> bool {
     move |each| each.is_in_hand() && each.attempts == receipt.attempt
+}
+
+/// Returns a test for messages whose timeout this receipt may set to `new_ms`. See [`Fact::Hold`].
+fn may_hold(receipt: Receipt, new_ms: u32, any_attempt: bool) -> impl Fn(&Each) -> bool {
+    move |each| {
+        let is_longer = matches!(each.state, State::InHand { hold_ms } if hold_ms <= new_ms);
+        holds(receipt)(each) || any_attempt && each.attempts > receipt.attempt && is_longer
+    }
 }

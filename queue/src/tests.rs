@@ -96,7 +96,7 @@ impl World {
     }
 
     fn hold(&mut self, text: &str, hold_ms: u32) -> Vec<bool> {
-        self.write(&Fact::Hold { messages: receipts(text), hold_ms })
+        self.write(&Fact::Hold { messages: receipts(text), hold_ms, any_attempt: false })
     }
 
     fn counts(&self) -> [u64; 5] {
@@ -152,6 +152,21 @@ fn a_timeout_is_never_early_and_starts_again_with_a_new_leader() {
         [world.hold("0.1", 9), world.back("0.1", 0, ""), world.done("0.1")].concat(),
         [false, false, true]
     );
+}
+
+#[test]
+fn an_outdated_receipt_can_lengthen_a_timeout_but_not_shorten_it() {
+    let mut world = with(&[""]);
+    let hold = |text, hold_ms| Fact::Hold { messages: receipts(text), hold_ms, any_attempt: true };
+    assert_eq!(world.take(1), "0.1");
+    world.pass(101);
+    assert_eq!(world.take(1), "0.2");
+    assert_eq!([world.write(&hold("0.1", 99)), world.write(&hold("0.3", 900))], [[false]; 2]);
+    assert_eq!([world.hold("0.1", 900), world.write(&hold("0.1", 500))], [[false], [true]]);
+    world.pass(500);
+    assert_eq!(world.take(1), "");
+    world.pass(1);
+    assert_eq!(world.take(1), "0.3");
 }
 
 #[test]
@@ -265,7 +280,11 @@ fn play(steps: &[(u8, u8)], repeats: bool) -> World {
             4..=6 => given.extend(world.pick(u32::from(n % 5) + 1, what == 6)),
             7 => drop(world.write(&Fact::Done(messages))),
             8 => drop(world.back(&receipt.to_string(), u32::from(n % 2) * 70, "why")),
-            9 => drop(world.write(&Fact::Hold { messages, hold_ms: n.into() })),
+            9 => drop(world.write(&Fact::Hold {
+                messages,
+                hold_ms: n.into(),
+                any_attempt: n % 2 == 0,
+            })),
             10 | 11 => world.pass(n.into()),
             12 => {
                 let extras = carried_headers(receipt.id, &Record::new("t", b"", b""));

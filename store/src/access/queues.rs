@@ -408,7 +408,20 @@ impl Queue {
     /// As [`Self::done`], and when the timeout is too long.
     pub async fn hold(&self, receipts: &[Receipt], hold_ms: u32) -> Result<Vec<bool>, StoreError> {
         at_most("a visibility timeout", hold_ms, HOLD_MS_MAX)?;
-        self.settle(receipts, |messages| Fact::Hold { messages, hold_ms }).await
+        self.settle(receipts, |messages| Fact::Hold { messages, hold_ms, any_attempt: false }).await
+    }
+
+    /// Like [`Self::hold`], but the receipt of an earlier attempt counts too, if the new timeout is not shorter.
+    ///
+    /// # Errors
+    /// As [`Self::hold`].
+    pub async fn hold_any_attempt(
+        &self,
+        receipts: &[Receipt],
+        hold_ms: u32,
+    ) -> Result<Vec<bool>, StoreError> {
+        at_most("a visibility timeout", hold_ms, HOLD_MS_MAX)?;
+        self.settle(receipts, |messages| Fact::Hold { messages, hold_ms, any_attempt: true }).await
     }
 
     async fn settle(

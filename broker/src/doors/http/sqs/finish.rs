@@ -1,6 +1,6 @@
 //! `DeleteMessage` and `ChangeMessageVisibility`, each with its batch form.
 //!
-//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle changes its visibility
+//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle shortens its visibility
 //! timeout. Otherwise, a worker that is too late could take the message away from the worker that has it now.
 
 use std::borrow::Cow;
@@ -82,7 +82,7 @@ pub(super) async fn delete_batch(call: &Call<'_>) -> Answer {
 pub(super) async fn hold(call: &Call<'_>) -> Answer {
     let entry: Entry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
-    let held = queue.hold(&[receipt], entry.hold_ms()?).await?;
+    let held = queue.hold_any_attempt(&[receipt], entry.hold_ms()?).await?;
     if held == [true] { nothing() } else { Err(not_held()) }
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn hold_batch(call: &Call<'_>) -> Answer {
     let (queue, _) = call.existing(&batch.queue_url).await?;
     let mut results = Results::new();
     for (hold_ms, (ids, receipts)) in group(&batch.entries, &queue, &mut results, Entry::hold_ms) {
-        note(&mut results, ids, queue.hold(&receipts, hold_ms).await?, not_held);
+        note(&mut results, ids, queue.hold_any_attempt(&receipts, hold_ms).await?, not_held);
     }
     results.reply()
 }
@@ -137,6 +137,6 @@ fn not_deleted() -> Fault {
 }
 
 fn not_held() -> Fault {
-    let text = "The message was deleted, or was received again and has a newer receipt handle.";
+    let text = "The message was deleted, or was received again. Only its newest receipt handle can shorten the timeout.";
     Fault::new(Code::MessageNotInflight, text)
 }
