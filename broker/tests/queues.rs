@@ -102,6 +102,7 @@ fn a_message_is_received_returned_and_finished() {
     for stale in ["RETURN|jobs|0.1", "HOLD|jobs|0.1|1", "DONE|jobs|0.3"] {
         nc.refused(stale, "stale_receipt");
     }
+    nc.refused("DONE|jbos|0.2", "stale_receipt");
     // The receipt of an earlier attempt finishes the message, and DONE may be repeated.
     ok(&mut nc, "DONE|jobs|0.1");
     ok(&mut nc, "DONE|jobs|0.2");

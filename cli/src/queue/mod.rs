@@ -120,14 +120,7 @@ pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
             What::Send(args) => send::run(args).await,
             What::Receive(args) => receive::run(args).await,
             What::Stats(args) => stats(args).await,
-            What::Redrive(RedriveArgs { name, to }) => {
-                let answer =
-                    name.order(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
-                name.print(
-                    &answer,
-                    &format!("Messages moved from {}: {}", name.queue, answer["moved"]),
-                )
-            }
+            What::Redrive(args) => redrive(args).await,
             What::Purge(name) => {
                 let answer = name.order(Method::POST, "/purge", Some(&json!({}))).await?;
                 name.print(&answer, &format!("The messages of {} are deleted.", name.queue))
@@ -175,6 +168,25 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         given.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
     let answer = name.http.any()?.order(Method::POST, QUEUES, Some(&fields.into())).await?;
     name.print(&answer, &format!("The queue {} is created.", name.queue))
+}
+
+async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
+    let queue = &name.queue;
+    let answer = name.order(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
+    let mut text = format!("Messages moved from {queue}: {}", answer["moved"]);
+    // The redrive has succeeded, even if the counts cannot be read.
+    let view = name.http.any()?.get(&format!("{QUEUES}/{queue}")).await;
+    let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
+    if let Some(QueueView { counts, settings, .. }) = view {
+        if counts.in_hand > 0 {
+            text += &format!("\nNot moved, because workers hold them: {}", counts.in_hand);
+        } else if answer["moved"] == 0
+            && let Some(dead) = settings.dead_of(queue)
+        {
+            text += &format!("\nThe dead letters of {queue} are in {dead}: redrive that queue.");
+        }
+    }
+    name.print(&answer, &text)
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {

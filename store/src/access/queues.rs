@@ -434,7 +434,7 @@ impl Queue {
             return Err(StoreError::Invalid(format!("name at most {RECEIVE_MAX} receipts")));
         }
         if receipts.is_empty() || !self.exists().await? {
-            return Ok(vec![matches!(fact(Vec::new()), Fact::Done(_)); receipts.len()]);
+            return Ok(vec![false; receipts.len()]);
         }
         let (mut rest, mut confirmed) = (receipts, Vec::new());
         while !rest.is_empty() {

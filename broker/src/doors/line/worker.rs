@@ -242,7 +242,7 @@ impl Worker {
             refusals += u64::from(stale.is_some());
             out.push(&stale.map_or(Reply::Ok, |receipt| {
                 Reply::Err(ErrorCode::StaleReceipt.with(&format!(
-                    "{receipt} cannot be finished: the message is moving to another queue, or was not handed out with this receipt"
+                    "{receipt} cannot be finished: there is no such queue, the message is moving to another one, or it was not handed out with this receipt"
                 )))
             }));
         }

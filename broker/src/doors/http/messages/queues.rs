@@ -120,7 +120,9 @@ pub(crate) async fn create(
     let (queue, mut settings) = (store.queue(name.clone()), Settings::default());
     change.apply(name, &mut settings)?;
     if !queue.create(settings).await? {
-        let text = format!("the queue '{name}' exists already: PATCH changes its settings");
+        let text = format!(
+            "the queue '{name}' exists already: the HTTP request PATCH /messages/queues/{name} changes its settings"
+        );
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
     Ok((StatusCode::CREATED, view(&queue).await?))

@@ -240,7 +240,7 @@ fn outcome(effects: &[bool], receipt: Receipt, done: &str) -> Result<Json<Done>,
         return Ok(Done::json(format!("{done}: {receipt}")));
     }
     let text = format!(
-        "the receipt {receipt} is not valid: the message has left the queue, or this is not its present attempt"
+        "the receipt {receipt} is not valid: there is no such queue, the message has left it, or this is not its present attempt"
     );
     Err(Problem::new(StatusCode::CONFLICT, text))
 }

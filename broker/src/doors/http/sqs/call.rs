@@ -60,6 +60,12 @@ impl<'a> Call<'a> {
         Ok((queue, settings))
     }
 
+    /// Like [`Self::existing`], for a sender. A sender without rights is told the right to write, not that to work.
+    pub(super) async fn writable(&self, url: &str) -> Result<(Queue, Arc<Settings>), Fault> {
+        self.access.check_writing(&self.queue(url)?.name().topic())?;
+        self.existing(url).await
+    }
+
     /// Returns the queue of a URL as its leader knows it.
     pub(super) async fn view(&self, url: &str) -> Result<QueueView, Fault> {
         self.queue(url)?.view().await?.ok_or_else(Fault::no_queue)

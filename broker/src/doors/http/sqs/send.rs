@@ -79,7 +79,7 @@ pub(super) async fn one(call: &Call<'_>) -> Answer {
     if draft.queue_url.is_empty() {
         return Err(Fault::missing("QueueUrl"));
     }
-    let (queue, settings) = call.existing(&draft.queue_url).await?;
+    let (queue, settings) = call.writable(&draft.queue_url).await?;
     draft.check_kind(queue.name(), &settings)?;
     let ready = draft.prepare(queue.name(), &settings, &mut 0)?;
     reply(&store(&queue, &[ready]).await?.next())
@@ -89,7 +89,7 @@ pub(super) async fn one(call: &Call<'_>) -> Answer {
 pub(super) async fn batch(call: &Call<'_>) -> Answer {
     let batch: Batch<Draft<'_>> = call.read()?;
     batch.check("SendMessageBatch", |draft| &draft.id)?;
-    let (queue, settings) = call.existing(&batch.queue_url).await?;
+    let (queue, settings) = call.writable(&batch.queue_url).await?;
     let (mut results, mut bytes) = (Results::new(), 0);
     let mut valid = Vec::with_capacity(batch.entries.len());
     for draft in &batch.entries {
