@@ -137,10 +137,9 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
 fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let mut seeds = Vec::new();
-    // The seeds in the regression file failed in the default kind of run: several brokers that sync before they
-    // acknowledge. So these seeds are repeated only in the default kind of run.
-    if args.plant.is_none() && !args.syncs_later && !args.alone && !args.queues {
-        seeds.extend(regressions());
+    // A seed that has failed is repeated only in the kind of run in which it failed.
+    if args.plant.is_none() && !args.syncs_later && !args.alone {
+        seeds.extend(regressions(args.queues));
     }
     match &args.seeds {
         Some(range) => seeds.extend(range.clone()),
@@ -164,9 +163,11 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(if found == args.plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the seeds in the file `regressions.txt`. Each line begins with a seed; the rest of the line is the reason.
-fn regressions() -> impl Iterator<Item = u64> {
-    REGRESSIONS.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok())
+/// Returns the seeds in the file `regressions.txt`. Each line has a seed, `--queues` if its run had queues, and a
+/// reason.
+fn regressions(has_queues: bool) -> impl Iterator<Item = u64> {
+    let lines = REGRESSIONS.lines().filter(move |line| line.contains("--queues") == has_queues);
+    lines.filter_map(|line| line.split_whitespace().next()?.parse().ok())
 }
 
 fn seeds_in(text: &str) -> Result<RangeInclusive<u64>, String> {
