@@ -154,7 +154,7 @@ impl Mender<'_> {
     }
 
     /// Purges this log as far as the other broker that has purged least, if all have purged the first wanted entry.
-    /// Returns whether it did. Brokers that do not answer are left out unless `needs_all` is set.
+    /// Returns whether it did. Brokers that do not answer or lag are left out unless `needs_all` is set.
     async fn skip_purged(
         &self,
         id: GroupId,
@@ -181,7 +181,7 @@ impl Mender<'_> {
         Ok(true)
     }
 
-    /// Returns a snapshot of `peer` with its last entry, or `None` if `peer` has not purged the first wanted entry.
+    /// Returns a snapshot of `peer` with its last entry, or `None` if `peer` still has the first wanted entry.
     async fn snapshot_of(
         &self,
         peer: BrokerId,

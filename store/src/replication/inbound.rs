@@ -156,11 +156,14 @@ impl Group {
     }
 
     /// Returns the snapshot that replaces the entry `index`, for a broker that repairs its copy. The bytes are empty
-    /// if this broker has not purged that entry.
+    /// if this broker still has that entry.
     ///
     /// # Errors
-    /// When the snapshot cannot be encoded.
+    /// When this broker has not got as far as that entry. It may never get further without the broker that asks.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
+        if self.applied() < Some(index) {
+            return Err(refused(format!("it has not applied entry {index} yet")));
+        }
         let snapshot = match self.log.bounds().purged {
             Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
             _ => Ok(None),
