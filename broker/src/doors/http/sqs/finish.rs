@@ -137,6 +137,6 @@ fn not_deleted() -> Fault {
 }
 
 fn not_held() -> Fault {
-    let text = "The message was deleted, or was received again. Only its newest receipt handle can shorten the timeout.";
+    let text = "The message was deleted, or was received again. An older receipt handle cannot set a shorter timeout than the last one that was set.";
     Fault::new(Code::MessageNotInflight, text)
 }
