@@ -184,7 +184,8 @@ impl<'a> Scan<'a> {
     /// record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
-        self.from = if reader::is_near(*next, *end) {
+        // The index would skip records that retention has deleted during the scan. A read reports them as a gap.
+        self.from = if reader::is_near(*next, *end) || *next < partition.start() {
             *next
         } else if partition.topics.total() > TOPICS_MANY {
             self.costly.run(|| search.next(*next, *end)).await
