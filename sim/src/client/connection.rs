@@ -194,6 +194,8 @@ impl Connection {
         let fetched = self.fetch("#", partition, offset, max, wait_ms).await?;
         if let Some(Fetched { seen, next: Some(next) }) = &fetched
             && (seen.len() as u64) < max
+            // An answer with records also ends before a gap, and retention makes gaps in a run with queues.
+            && (seen.is_empty() || !kit.has_queues)
             && asked.is_answered_soon(kit)
         {
             self.tell_end(kit, partition, *next, Some(asked.question));
