@@ -228,7 +228,7 @@ impl Own<'_> {
     }
 }
 
-/// Whether the log can read the entry at `point`, and it is the same entry. All entries before it are then the same too.
+/// Whether the log has a readable entry at `point` with the same term. All earlier entries are then the same too.
 pub(super) fn holds(found: &Recovered, point: Point) -> Result<bool, MendError> {
     let own = entries(found, point.index, point.index)?;
     Ok(own.get(&point.index).is_some_and(|own| own.header.term == point.term))

@@ -6,8 +6,8 @@
 //! with the reason, which appears in the sender's log. Only the messages with which a broker joins (Hello, Form) are
 //! accepted from brokers that are not members.
 //!
-//! Brokers without a secret do not log in to each other. The cluster's id then takes the place of a password: it has 128
-//! random bits, and every message contains it. The id is sent only to members and to brokers that are expected to
+//! Brokers without a secret do not log in to each other. The cluster's id then takes the place of a password: it has
+//! 128 random bits, and every message contains it. The id is sent only to members and to brokers that are expected to
 //! join. All other brokers, and people, see only [`super::short_name`].
 
 use std::collections::BTreeMap;

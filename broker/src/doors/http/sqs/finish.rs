@@ -1,6 +1,6 @@
 //! `DeleteMessage` and `ChangeMessageVisibility`, each with its batch form.
 //!
-//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle shortens its visibility
+//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle shortens its
 //! timeout. Otherwise, a worker that is too late could take the message away from the worker that has it now.
 
 use std::borrow::Cow;
