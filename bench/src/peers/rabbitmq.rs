@@ -212,7 +212,7 @@ struct Consumer {
 impl Worker for Consumer {
     fn open(&self, wire: &mut Wire) -> anyhow::Result<()> {
         RabbitMq.greet(wire)?;
-        // The limit is a number of messages. There is none on their size.
+        // The server may send one batch of messages ahead. Their total size is not limited.
         call(wire, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH)?.to_be_bytes(), &[0]])
     }
 

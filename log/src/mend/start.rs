@@ -51,7 +51,7 @@ fn remove_across(
     found: &mut Recovered,
     purged: Point,
 ) -> Result<(), MendError> {
-    // If the log ends in an earlier term than that of `purged`, its later entries can never be committed.
+    // The entries after `purged` can never be committed if their term is lower than `purged.term`.
     let last = found.last.filter(|(term, index)| *term >= purged.term && *index > purged.index);
     let end = last.map(|(term, index)| Point { term, index, end_offset: found.end_offset });
     // The other entries may have been acknowledged. The broker must not vote before it has them again.
