@@ -18,6 +18,7 @@
 
 mod change;
 mod fault;
+mod hold;
 mod op;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -146,25 +147,6 @@ impl MemoryDisk {
         let inner = self.shared.inner.lock();
         let len = |id| inner.files.get(id).map_or(0, |file| file.now.len() as u64);
         inner.names.iter().map(|(path, id)| (path.clone(), len(id))).collect()
-    }
-
-    /// Blocks every sync of a file until [`Self::release_syncs`].
-    pub fn hold_syncs(&self) {
-        self.shared.inner.lock().syncs_held = true;
-    }
-
-    /// Waits until a sync is blocked.
-    pub fn wait_for_held_sync(&self) {
-        let mut inner = self.shared.inner.lock();
-        while inner.syncs_waiting == 0 {
-            self.shared.gate.wait(&mut inner);
-        }
-    }
-
-    /// Lets blocked syncs continue.
-    pub fn release_syncs(&self) {
-        self.shared.inner.lock().syncs_held = false;
-        self.shared.gate.notify_all();
     }
 
     /// Returns the bytes of a file, as a process sees them.
@@ -455,12 +437,7 @@ impl DiskFile for MemoryFile {
         // gives no guarantee for such later changes either.
         let file = inner.file(self.id)?;
         let end = file.settled + file.pending.len();
-        inner.syncs_waiting += 1;
-        while inner.syncs_held {
-            self.shared.gate.notify_all();
-            self.shared.gate.wait(&mut inner);
-        }
-        inner.syncs_waiting -= 1;
+        self.shared.wait_while_held(&mut inner);
         let path = inner.file(self.id)?.path.clone();
         let allowed = inner.allow(DiskOp::Sync(name_of(&path)), &path);
         let file = inner.file(self.id)?;

@@ -104,11 +104,13 @@ impl Writer {
         // are written again before the sync. This is done here and not on the sync thread, where it could race with a
         // truncation and bring back the truncated bytes.
         write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
+        // The clock is read first, because the sync may run for a long time before this thread continues.
+        let began_us = self.shared.clock.monotonic_us();
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;
         self.syncing = Some(Syncing { size, result, waiting: Vec::new() });
         self.is_dirty = false;
-        self.last_sync_us = self.shared.clock.monotonic_us();
+        self.last_sync_us = began_us;
         Ok(())
     }
 
