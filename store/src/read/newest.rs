@@ -20,7 +20,7 @@ pub struct Newest {
     pub topic: String,
     /// The partition that holds the record.
     pub partition: PartitionId,
-    offset: Offset,
+    pub(crate) offset: Offset,
     /// When the record was received, in microseconds since the Unix epoch.
     pub time_us: u64,
 }
@@ -83,7 +83,8 @@ pub fn show(partitions: &Partitions, all: &[Newest], sink: Sink<'_>) -> Result<u
     let mut count = 0;
     while let Some((id, first)) = places.next() {
         let Some(partition) = partitions.get(id) else { continue };
-        let batches = match reader::read_one(partition, first) {
+        // The read does not stop at the partition's end, because a committed batch is counted just before that moves.
+        let batches = match reader::read_up_to(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => continue,
             read => read?,
         };
