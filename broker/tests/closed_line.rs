@@ -17,7 +17,7 @@ use support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
 use tempfile::TempDir;
 
 /// A line for each command but `AUTH` and `QUIT`, and the answer to a key without any right.
-const COMMANDS: [(&str, &str); 21] = [
+const COMMANDS: [(&str, &str); 22] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -38,6 +38,7 @@ const COMMANDS: [(&str, &str); 21] = [
     ("DONE|q|0.1", "ERR|forbidden"),
     ("RETURN|q|0.1", "ERR|forbidden"),
     ("HOLD|q|0.1|1", "ERR|forbidden"),
+    ("SINCE|0", "OK"),
     ("CLUSTER", "BROKER"),
 ];
 
@@ -64,6 +65,7 @@ fn number(command: &Command<'_>) -> Option<usize> {
         Command::Done { .. } => 17,
         Command::Return { .. } => 18,
         Command::Hold { .. } => 19,
+        Command::Since { .. } => 20,
         Command::Cluster => COMMANDS.len() - 1,
     })
 }

@@ -107,6 +107,20 @@ fn the_broker_tells_its_time() {
 }
 
 #[test]
+fn since_finds_the_first_record_that_came_in_after_a_time() {
+    let (_folder, broker) = broker();
+    let mut nc = broker.connect();
+    let time = |answer: String| answer["TIME|".len()..].parse::<u64>().expect("a time");
+    assert_eq!(nc.ask("PRODUCE|t|a|old"), "ACK|t|0|0");
+    let between = time(nc.ask("TIME")) + 1;
+    while time(nc.ask("TIME")) < between {}
+    assert_eq!(nc.ask("PRODUCE|t|a|new"), "ACK|t|1|0");
+    assert_eq!(nc.ask("SINCE|0"), "OK|0:0,1:0");
+    assert_eq!(nc.ask(&format!("SINCE|{between}")), "OK|0:1,1:0");
+    assert_eq!(nc.ask(&format!("SINCE|{}", u64::MAX)), "OK|0:2,1:0");
+}
+
+#[test]
 fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let (_folder, broker) = broker();
     let (mut nc, mut consumer) = (broker.connect(), broker.connect());
@@ -495,6 +509,50 @@ fn last_finds_every_topic_of_a_batch() {
         let number: u32 = line.rsplit('|').next().and_then(|n| n.parse().ok()).expect("a number");
         line.contains(&format!("|many/{}|", number % 100)) && number >= 400
     }));
+}
+
+/// A batch is counted in the table of topics a moment before readers may see it. Many topics make that moment long.
+#[test]
+fn last_finds_a_topic_that_is_being_written() {
+    let (_folder, broker) = broker();
+    let (mut reader, mut writer) = (broker.connect(), broker.connect());
+    writer.ask("PRODUCE|busy|k|v");
+    let others = (0..2_000).map(|n| format!("PRODUCE_ONCE|{{}}|other/{n}|k|v\n"));
+    let batch: Vec<_> =
+        ["PRODUCE_ONCE|{}|busy|k|v\n".to_owned()].into_iter().chain(others).collect();
+    assert_eq!(writer.ask("REGISTER_PRODUCER|writer"), "OK");
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            let mut sequences = (1..).map(|n: u64| n.to_string());
+            for _ in 0..30 {
+                let lines = batch.iter().zip(&mut sequences).map(|(it, n)| it.replace("{}", &n));
+                writer.send_bytes(lines.collect::<String>().as_bytes());
+                batch.iter().for_each(|_| drop(writer.line().expect("an answer")));
+            }
+        });
+        while !writing.is_finished() {
+            assert_eq!(reader.listing("LAST|busy").len(), 2);
+        }
+    });
+}
+
+/// A broker looks at the definitions when it starts, and then once a minute.
+#[test]
+fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
+    let (folder, broker) = broker();
+    let mut nc = broker.connect();
+    for record in ["jobs/tables/dropped|jobs|", "jobs/tables/old|jobs|{}"] {
+        nc.ask(&format!("PRODUCE|{record}"));
+    }
+    (0..10).for_each(|_| drop(nc.ask("PRODUCE|other|jobs|v")));
+    nc.ask("PRODUCE|jobs/tables/recent|jobs|{}");
+    broker.terminate();
+    let broker = BrokerProcess::start(folder.path());
+    let mut nc = broker.connect();
+    let partition = nc.listing("LAST|other")[0].split('|').nth(3).expect("a record").to_owned();
+    let renewed = nc.listing(&format!("FETCH|jobs/#|13|{partition}|10|60000"));
+    assert_eq!(renewed[0], format!("MESSAGE|jobs/tables/old|13|{partition}|jobs|{{}}"));
+    assert_eq!(renewed.len(), 2, "{renewed:?}");
 }
 
 #[test]

@@ -11,6 +11,8 @@ pub mod atomic_file;
 pub mod client;
 pub mod clock;
 pub mod ids;
+#[cfg(feature = "client")]
+pub mod jobs;
 pub mod limits;
 pub mod logging;
 pub mod matcher;

@@ -34,7 +34,7 @@ struct Parts {
     extras: ExtrasBuf,
 }
 
-const COMMANDS: usize = 22;
+const COMMANDS: usize = 23;
 const REPLIES: usize = 14;
 
 fn level() -> impl Strategy<Value = String> {
@@ -174,6 +174,7 @@ fn command(parts: &Parts) -> Command<'_> {
         }
         19 => Command::Return { queue, receipt: held, delay_ms: small % DELAY_MS_MAX, reason: key },
         20 => Command::Hold { queue, receipt: held, hold_ms: small % HOLD_MS_MAX },
+        21 => Command::Since { ms: parts.a },
         _ => Command::Quit,
     }
 }

@@ -268,6 +268,14 @@ impl Writer {
         }
     }
 
+    /// Passes each batch to its partition, and waits until all are stored.
+    pub(crate) async fn store(&mut self) -> Result<(), StoreError> {
+        for ticket in self.hand_in().await {
+            ticket.settled().await?;
+        }
+        Ok(())
+    }
+
     /// Passes each batch to its partition. Returns a ticket for each batch, through which the caller gets the result.
     /// Waits up to a few seconds for memory and for room in the partition's queue. If that wait times out, the batch is
     /// refused, and its ticket reports the error.

@@ -33,7 +33,7 @@ pub struct Client {
     broker: String,
     stream: Stream,
     cutter: LineCutter,
-    out: Vec<u8>,
+    pub(super) out: Vec<u8>,
 }
 
 impl std::fmt::Debug for Client {
@@ -153,7 +153,15 @@ impl Client {
             };
             command.encode(&mut self.out);
         }
-        let mut answers = Vec::with_capacity(records.len());
+        self.acknowledgements(records.len()).await
+    }
+
+    /// Sends the encoded commands, each of which stores a record. Returns their `count` results.
+    pub(super) async fn acknowledgements(
+        &mut self,
+        count: usize,
+    ) -> Result<Vec<Result<Stored, WireError>>, ClientError> {
+        let mut answers = Vec::with_capacity(count);
         let mut unexpected = None;
         self.exchange(&mut |reply| {
             match reply {
@@ -163,7 +171,7 @@ impl Client {
                 Reply::Err(error) => answers.push(Err(error)),
                 other => unexpected = Some(format!("{other:?}")),
             }
-            answers.len() < records.len() && unexpected.is_none()
+            answers.len() < count && unexpected.is_none()
         })
         .await?;
         match unexpected {
@@ -177,20 +185,28 @@ impl Client {
     /// # Errors
     /// Returns an error if the broker refuses the request or no reply arrives.
     pub async fn fetch(&mut self, request: &FetchRequest) -> Result<Fetched, ClientError> {
+        let mut messages = Vec::new();
+        let next =
+            self.fetch_each(request, &mut |reply| take_message(reply, &mut messages)).await?;
+        Ok(Fetched { messages, next })
+    }
+
+    /// Calls `line` with each line of a FETCH, as [`Self::listing`] does. Returns where the next FETCH continues.
+    pub(super) async fn fetch_each(
+        &mut self,
+        request: &FetchRequest,
+        line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+    ) -> Result<Vec<(PartitionId, Offset)>, ClientError> {
         let FetchRequest { pattern, offset, partition, max, wait_ms } = request;
         let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
         let pattern = pattern.as_str();
-        let mut messages = Vec::new();
         // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let patience = self.config.request_timeout;
         self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
-        let listed = self
-            .listing(&Command::Fetch { pattern, offset, partition, max, wait_ms }, &mut |reply| {
-                take_message(reply, &mut messages)
-            })
-            .await;
+        let command = Command::Fetch { pattern, offset, partition, max, wait_ms };
+        let listed = self.listing(&command, line).await;
         self.config.request_timeout = patience;
-        Ok(Fetched { next: listed?.unwrap_or_default(), messages })
+        Ok(listed?.unwrap_or_default())
     }
 
     /// Reads all stored records that match a pattern, up to the current end of the log. Meant for topics with few

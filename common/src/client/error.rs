@@ -54,6 +54,16 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Whether the same request may succeed later, or at another broker.
+    #[must_use]
+    pub const fn is_passing(&self) -> bool {
+        match self {
+            Self::NoBroker { .. } | Self::Lost { .. } | Self::TimedOut { .. } => true,
+            Self::Refused(error) => error.code.is_passing(),
+            Self::Login { .. } | Self::NotABroker { .. } => false,
+        }
+    }
+
     pub(crate) fn unexpected(broker: &str, what: impl Into<String>) -> Self {
         Self::NotABroker { broker: broker.to_owned(), what: what.into() }
     }

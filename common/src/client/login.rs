@@ -5,7 +5,8 @@
 //! runs.
 //!
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`.
-//! [`Credentials::key_for`] is the only way to the text of a key.
+//! [`Credentials::key_for`] is the only way to the text of a key. A [`Login`] is serialized only to hand it to a child
+//! process through a pipe.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -13,6 +14,8 @@ use std::fs::File;
 use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
 
 use super::socket::plain;
 use super::tls::Trust;
@@ -77,7 +80,7 @@ impl LoginArgs {
 }
 
 /// A key (`id.secret`) or a token. It is never shown.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Key(String);
 
 impl fmt::Debug for Key {
@@ -98,13 +101,13 @@ impl Key {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum KeySource {
     Given(Key),
     File(PathBuf),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Authorities {
     Pem(String),
     File(PathBuf),
@@ -112,7 +115,7 @@ enum Authorities {
 }
 
 /// Where a client finds its key and its certificate authorities. The default is no key and no TLS.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
     key: Option<KeySource>,
     authorities: Option<Authorities>,

@@ -5,9 +5,10 @@
 //! | [`blocking::ProducerLink`] | programs with a poll loop and no runtime: the producer | yes |
 //! | [`Producer`] | async programs that store records | yes |
 //! | [`Subscription`] | async programs that follow topics: the consumer, `aklight tail` | yes |
+//! | [`Pool`] | many tasks that each send a request and wait for its answer: jobs | yes |
 //! | [`Client`] | one question, one answer: `aklight fetch`, `topics`, `cluster`, and workers of queues | no |
 //!
-//! Both producers use the same state machine without sockets (`pipeline`). All forms that reconnect by themselves use
+//! Both producers use the same state machine without sockets (`pipeline`). Producers and subscriptions use
 //! the same rule (`dialer`, [`Backoff`]) for which broker is tried next and when. [`Client`] uses the first broker of
 //! the list that answers. The client guarantees:
 //!
@@ -30,6 +31,7 @@ mod error;
 mod login;
 mod names;
 mod pipeline;
+mod pool;
 mod producer;
 mod queue;
 mod since;
@@ -46,6 +48,7 @@ pub use config::{BrokersError, ClientConfig, parse_brokers};
 pub use dial::can_connect;
 pub use error::ClientError;
 pub use login::{Credentials, Login, LoginArgs, LoginError};
+pub use pool::Pool;
 pub use producer::{Producer, Receipt};
 pub use queue::OwnedTask;
 pub use subscription::{Subscription, SubscriptionEvent};

@@ -187,6 +187,11 @@ pub enum Command<'a> {
     },
     /// Asks for the broker's time.
     Time,
+    /// Asks for the first offset of each partition that was written at or after a time.
+    Since {
+        /// The time in Unix milliseconds, by the broker's clock.
+        ms: u64,
+    },
     /// Closes the connection.
     Quit,
 }
@@ -262,6 +267,10 @@ impl<'a> Command<'a> {
             b"CLUSTER" => exactly(rest, "CLUSTER").map(|[]| Self::Cluster),
             b"PING" => exactly(rest, "PING|token").map(|[token]| Self::Ping { token }),
             b"TIME" => exactly(rest, "TIME").map(|[]| Self::Time),
+            b"SINCE" => {
+                let [ms] = exactly(rest, "SINCE|ms")?;
+                Ok(Self::Since { ms: number(ms, "a time in Unix milliseconds")? })
+            }
             b"QUIT" => exactly(rest, "QUIT").map(|[]| Self::Quit),
             b"AUTH" => exactly(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),

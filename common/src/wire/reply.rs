@@ -16,7 +16,7 @@ use crate::{BrokerId, Offset, PartitionId};
 pub enum Reply<'a> {
     /// The command is done.
     Ok,
-    /// The command is done. For each partition, the reply has the first offset that the consumer has not acknowledged.
+    /// An offset for each partition: the first that the consumer has not acknowledged, or the answer to SINCE.
     OkPositions(Vec<(PartitionId, Offset)>),
     /// A record is stored.
     Ack {

@@ -17,6 +17,7 @@ use aklight_common::record::Record;
 use aklight_common::topic::check_topic;
 use tokio::time::sleep;
 
+use super::definitions;
 use super::month::Month;
 use super::series::{Grid, Series};
 use super::{FIVES, HOUR_MS, HistoryQuestion, MINUTES, MONTHS, Reading, SAMPLES, deleted_until_ms};
@@ -56,6 +57,9 @@ pub async fn keep(store: Arc<Store>) {
         while roles.wait_for(|role| matches!(role, Role::Leads(_))).await.is_ok() {
             if let Err(error) = write_due(&store, &mut read).await {
                 tracing::warn!(%error, "cannot write the history of 30 days: trying again in a minute");
+            }
+            if let Err(error) = definitions::renew(&store).await {
+                tracing::warn!(%error, "cannot renew the definitions of tables: trying again in a minute");
             }
             sleep(LOOK).await;
         }
@@ -132,17 +136,10 @@ async fn write(
         }
         if bytes >= STORED_BYTES {
             bytes = 0;
-            hand_in(&mut writer).await?;
+            writer.store().await?;
         }
     }
-    hand_in(&mut writer).await
-}
-
-async fn hand_in(writer: &mut Writer) -> Result<(), StoreError> {
-    for ticket in writer.hand_in().await {
-        ticket.settled().await?;
-    }
-    Ok(())
+    writer.store().await
 }
 
 /// Computes the updated 30-day rollups of `topics`. Returns the topic name and the payload of each rollup.

@@ -19,6 +19,7 @@
 //! among the steps, and only the first records of each step are read (`"source": "sampled"`). A short event may
 //! then be missing.
 
+mod definitions;
 mod keeper;
 mod month;
 mod series;

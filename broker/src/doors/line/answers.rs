@@ -7,7 +7,7 @@ use std::sync::Arc;
 use aklight_common::wire::{AckLines, Command, ErrorCode, ProducerMode, Reply, WireError};
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_store::reading::{Live, SUBSCRIPTIONS_MAX};
-use aklight_store::{Access, Change, Consumer, Outcome, Placed, StoreError};
+use aklight_store::{Access, Change, Consumer, Outcome, Placed, Start, StoreError};
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -360,6 +360,10 @@ impl Answers {
                 self.out.push(&Reply::Pong(token));
             }
             Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
+            Command::Since { ms } => {
+                let offsets = self.store.positions(Start::Time(ms.saturating_mul(1000))).await?;
+                self.out.push(&Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect()));
+            }
             // An open broker accepts any token, so that clients need no special case for it.
             Command::Auth { .. } if self.door.store.gate().is_open() => self.out.push(&Reply::Ok),
             Command::Auth { .. } => {

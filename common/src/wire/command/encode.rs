@@ -62,6 +62,7 @@ impl Command<'_> {
             Self::Cluster => out.extend_from_slice(b"CLUSTER"),
             Self::Ping { token } => fields(out, &[b"PING", token]),
             Self::Time => out.extend_from_slice(b"TIME"),
+            Self::Since { ms } => out.extend_from_slice(format!("SINCE|{ms}").as_bytes()),
             Self::Quit => out.extend_from_slice(b"QUIT"),
         }
         out.push(b'\n');

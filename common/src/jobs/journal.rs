@@ -1,0 +1,203 @@
+//! Reads and writes the records about jobs.
+//!
+//! A record that cannot be decoded is skipped in lists and feeds. Anybody with the right to write may have stored it,
+//! and it must not stop all jobs.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::job::Job;
+use super::reports::{Action, Commit, Lease, Order, Status};
+use super::{KEY, ORDERS, SERVER, STAGED, STATUS};
+use crate::client::{ClientError, FetchRequest, Message, Pool};
+use crate::limits::FETCH_RECORDS_DEFAULT;
+use crate::wire::ErrorCode;
+use crate::{Offset, PartitionId, Pattern, PatternError};
+
+/// The size of a staged chunk. Escapes may double it, and the line must still fit into the protocol's limit.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// How long a feed waits for a record in one request, in milliseconds.
+const FEED_WAIT_MS: u64 = 1_000;
+
+/// The partition and the offset of a record.
+pub type Position = (u32, u64);
+
+/// Why a record about jobs was not read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalError {
+    /// The request has failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// A name does not make a topic.
+    #[error(transparent)]
+    Pattern(#[from] PatternError),
+    /// A payload cannot be encoded or decoded.
+    #[error("a record about a job is not valid: {0}")]
+    Json(#[from] serde_json::Error),
+    /// A record that a job needs is no longer in the log.
+    #[error("retention has deleted a record of {0} that this job needs: run the job again")]
+    Gone(String),
+}
+
+type Result<T> = std::result::Result<T, JournalError>;
+
+/// The records about jobs in one cluster.
+#[derive(Debug, Clone)]
+pub struct Journal {
+    /// The connections.
+    pub pool: Pool,
+}
+
+/// Each method returns an error if no broker carries out its request.
+impl Journal {
+    /// Stores a record at least once.
+    pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
+        let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
+        Ok((stored.partition.0, stored.offset.0))
+    }
+
+    /// Returns the newest record of each matching topic, with its offset.
+    pub async fn newest<T: DeserializeOwned>(&self, pattern: &str) -> Result<Vec<(u64, T)>> {
+        Ok(decoded(self.pool.last(&Pattern::new(pattern)?).await?))
+    }
+
+    /// Returns the end of each partition.
+    pub async fn ends(&self) -> Result<Vec<u64>> {
+        Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
+    }
+
+    /// Stores an order.
+    pub async fn order(&self, action: Action, job: &Job) -> Result<Position> {
+        let ts = self.pool.time_ms().await?;
+        self.write(ORDERS, &Order { ts, action, job: job.clone() }).await
+    }
+
+    /// Returns the lease, if a server is present.
+    pub async fn server(&self) -> Result<Option<Lease>> {
+        let now_ms = self.pool.time_ms().await?;
+        let lease = self.newest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
+        Ok(lease.filter(|lease| lease.is_live(now_ms)))
+    }
+
+    /// Returns the status of each named job.
+    pub async fn jobs(&self) -> Result<Vec<Status>> {
+        Ok(self.newest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
+    }
+
+    /// Returns the commits of a named job.
+    pub async fn commits(&self, job: &Job) -> Result<Vec<Commit>> {
+        let records = self.pool.fetch_all(&Pattern::new(&job.commit_topic())?).await?;
+        Ok(decoded(records).into_iter().map(|(_, commit)| commit).collect())
+    }
+
+    /// Returns the last commit of a named job.
+    pub async fn last_commit(&self, job: &Job) -> Result<Option<Commit>> {
+        Ok(self.newest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
+    }
+
+    /// Proposes a commit. Returns the one that counts for its run, which is the first that was proposed.
+    pub async fn commit(&self, job: &Job, commit: &Commit) -> Result<Commit> {
+        let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
+        let payload = serde_json::to_vec(commit)?;
+        let payloads = [&payload[..]];
+        let stored =
+            self.pool.produce_once(&producer, commit.run, (&topic, KEY), &payloads).await?;
+        let stored = stored.ok_or_else(|| JournalError::Gone(topic.clone()))?;
+        let mut winner = Vec::new();
+        self.read_into(&mut winner, &topic, (stored.partition.0, stored.offset.0)).await?;
+        Ok(serde_json::from_slice(&winner)?)
+    }
+
+    /// Stores bytes in chunks. They count for nothing until a commit names their positions.
+    pub async fn stage(&self, bytes: &[u8]) -> Result<Vec<Position>> {
+        let mut chunks = Vec::new();
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            let stored = self.pool.produce(STAGED, b"", chunk).await?;
+            chunks.push((stored.partition.0, stored.offset.0));
+        }
+        Ok(chunks)
+    }
+
+    /// Returns the bytes of staged chunks.
+    pub async fn staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for chunk in chunks {
+            self.read_into(&mut bytes, STAGED, *chunk).await?;
+        }
+        Ok(bytes)
+    }
+
+    async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, at: Position) -> Result<()> {
+        let request = request(topic, at, 1, 0)?;
+        let write = |buffer: &mut Vec<u8>, _: &str, payload: &[u8]| buffer.extend(payload);
+        match self.pool.fetch_into(&request, request.offset.next(), write).await {
+            Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
+            Err(error) if !is_out_of_range(&error) => return Err(error.into()),
+            _ => return Err(JournalError::Gone(topic.to_owned())),
+        }
+        Ok(())
+    }
+
+    /// Returns a feed of the records of `topic` from a position on.
+    #[must_use]
+    pub fn feed(&self, topic: &str, next: Position) -> Feed {
+        Feed { pool: self.pool.clone(), topic: topic.to_owned(), next }
+    }
+}
+
+/// The records of a topic as they arrive.
+#[derive(Debug)]
+pub struct Feed {
+    pool: Pool,
+    topic: String,
+    next: Position,
+}
+
+impl Feed {
+    /// Returns the next records with their offsets. It returns nothing if no record arrives for a second.
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<(u64, T)>> {
+        self.read(FEED_WAIT_MS).await
+    }
+
+    /// Returns the records up to the offset `end` at least, without waiting for new ones.
+    pub async fn until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
+        let mut records = Vec::new();
+        while self.next.1 < end {
+            records.extend(self.read(0).await?);
+        }
+        Ok(records)
+    }
+
+    async fn read<T: DeserializeOwned>(&mut self, wait_ms: u64) -> Result<Vec<(u64, T)>> {
+        let request = request(&self.topic, self.next, FETCH_RECORDS_DEFAULT, wait_ms)?;
+        match self.pool.fetch(&request).await {
+            Ok(fetched) => {
+                self.next.1 = fetched.next.first().map_or(self.next.1, |(_, next)| next.0);
+                Ok(decoded(fetched.messages))
+            }
+            // The records were deleted or are damaged. The feed continues after them.
+            Err(error) if is_out_of_range(&error) => {
+                let partitions = self.pool.partitions().await?;
+                let start = partitions.get(self.next.0 as usize).map_or(0, |it| it.start.0);
+                self.next.1 = start.max(self.next.1 + 1);
+                Ok(Vec::new())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn request(topic: &str, at: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
+    let (partition, offset) = (Some(PartitionId(at.0)), Offset(at.1));
+    Ok(FetchRequest { pattern: Pattern::new(topic)?, offset, partition, max, wait_ms })
+}
+
+fn is_out_of_range(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(error) if error.code == ErrorCode::OffsetOutOfRange)
+}
+
+fn decoded<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {
+    let decode = |it: Message| Some((it.offset.0, serde_json::from_slice(&it.payload).ok()?));
+    messages.into_iter().filter_map(decode).collect()
+}

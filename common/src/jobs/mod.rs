@@ -1,0 +1,40 @@
+//! The records through which `aklight sql`, `aklight job` and the program `aklight-jobs` talk to each other.
+//!
+//! | topic | payload | written by |
+//! |---|---|---|
+//! | [`ORDERS`] | [`Order`]: run, stop or retry a job | clients |
+//! | `jobs/status/NAME`; `jobs/status` for queries | [`Status`] | the server |
+//! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the attempt that counts, for each run | the server |
+//! | [`STAGED`] | the output of attempts, in chunks | the server |
+//! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
+//! | `jobs/tables/NAME` | the definition of a table | whoever runs `CREATE EXTERNAL TABLE` |
+//!
+//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and have one
+//! order. A query is a job without a name. Queries share their topics, so that they do not create any.
+//!
+//! [`Journal`] reads and writes these records. `docs/jobs.md` describes them for users.
+
+mod job;
+mod journal;
+mod reports;
+
+pub use job::{Format, Job, Target, Work, check_name};
+pub use journal::{Feed, Journal, JournalError, Position};
+pub use reports::{
+    Action, Commit, DeadLetter, Handover, Lease, Order, Stage, State, Status, Worker, unsettled,
+};
+
+/// The key of all records about jobs.
+pub const KEY: &[u8] = b"jobs";
+/// The topic of orders.
+pub const ORDERS: &str = "jobs/orders";
+/// The topic of the status of queries, and the parent of those of named jobs.
+pub const STATUS: &str = "jobs/status";
+/// The topic of the commits of queries, and the parent of those of named jobs.
+pub const COMMITS: &str = "jobs/commits";
+/// The topic of staged output.
+pub const STAGED: &str = "jobs/staged";
+/// The topic of the lease.
+pub const SERVER: &str = "jobs/server";
+/// The parent of the topics that define tables.
+pub const TABLES: &str = "jobs/tables";

@@ -1,0 +1,45 @@
+//! Writes the definitions of tables (`jobs/tables/NAME`) again before retention deletes them.
+//!
+//! A definition is written once and must last until its table is dropped. Retention makes no exceptions, so the leader
+//! of the metadata's Raft group keeps a recent copy in the log, as it does with the rollups of 30 days.
+
+use std::sync::Arc;
+
+use aklight_common::Pattern;
+use aklight_common::jobs::TABLES;
+use aklight_common::record::Record;
+
+use super::HOUR_MS;
+use crate::error::StoreError;
+use crate::read::barrier::{self, READ_WAIT};
+use crate::read::newest::{Newest, newest, show};
+use crate::store::Store;
+use crate::writer::Writer;
+
+/// Renews each definition that is over an hour old, or lies in the older half of its partition.
+pub(super) async fn renew(store: &Arc<Store>) -> Result<(), StoreError> {
+    let patterns: Vec<_> = Pattern::new(&format!("{TABLES}/+")).into_iter().collect();
+    let now_ms = store.stamp.now_us() / 1000;
+    let due = || {
+        let is_due = |record: &Newest| {
+            let middle =
+                store.partitions.find(record.partition).map(|of| of.start().0.midpoint(of.end().0));
+            record.time_us / 1000 + HOUR_MS < now_ms || middle.is_ok_and(|it| record.offset.0 < it)
+        };
+        newest(&store.partitions, &patterns).into_iter().filter(is_due).collect::<Vec<_>>()
+    };
+    if due().is_empty() {
+        return Ok(());
+    }
+    // A copy that lags would bring back a definition that was replaced.
+    let behind = barrier::catch_up(&store.partitions, READ_WAIT).await;
+    behind.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let mut writer = Writer::new(store.clone(), None);
+    show(&store.partitions, &due(), &mut |_, _, record: &Record<'_>| {
+        // An empty payload says that the table was dropped. Retention may delete that.
+        if !record.payload.is_empty() {
+            let _ = writer.add(&Record::new(record.topic, record.key, record.payload));
+        }
+    })?;
+    writer.store().await
+}
