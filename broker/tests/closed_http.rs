@@ -487,6 +487,7 @@ fn a_scrape_shows_what_may_be_read() {
         |text: &str| ["\"mine\"", "\"theirs\"", "aklight_build"].map(|it| text.contains(it));
     assert_eq!(shown(&scrape("all", "read #").text), [true; 3]);
     assert_eq!(shown(&scrape("one", "read metrics/docker/mine/#").text), [true, false, false]);
+    assert_eq!(shown(&scrape("jobs", "read jobs/status/a").with(200).text), [false; 3]);
     scrape("none", "read shop/#").with(403);
     let narrow = bearer(&site.key("narrow", &["read metrics/#"]));
     site.ask("GET /debug/events", &narrow).with(403);

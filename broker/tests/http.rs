@@ -811,3 +811,43 @@ fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
     let (status, _) = post_as(broker.http, "/metrics/shop//orders", form, "1");
     assert_eq!(status, 400);
 }
+
+#[test]
+fn metrics_show_jobs_and_the_workers_of_a_live_server() {
+    let (_folder, broker) = broker();
+    let mut nc = Nc::connect(broker.address);
+    let scrape = || get(broker.http, "/metrics").1;
+    assert!(!scrape().contains("aklight_job"));
+    let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
+                      "format": "csv", "ends": [], "dir": "/" });
+    let status = json!({ "ts": 0, "job": job, "order": 0, "is_retrying": false, "state": "running", "runs": 7,
+                         "rows": 1200, "answer_ts": 1500, "output": [], "dead": 2, "retries": 3,
+                         "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }] });
+    let worker =
+        json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
+    let lease = |ts: u64| {
+        json!({ "ts": ts, "valid_ms": 600_000, "server": "s1", "instance": "", "queries": 1,
+                "workers": [worker, worker] })
+    };
+    produce(&mut nc, "jobs/status/words", &status);
+    produce(&mut nc, "jobs/status/odd", &json!(1));
+    produce(&mut nc, "jobs/server", &lease(now_ms()));
+    let text = scrape();
+    for expect in [
+        r#"aklight_job_state{job_name="words",state="running"} 1"#,
+        r#"aklight_job_state{job_name="words",state="failed"} 0"#,
+        r#"aklight_job_tasks{job_name="words"} 6"#,
+        r#"aklight_job_finished_tasks{job_name="words"} 5"#,
+        r#"aklight_job_dead_letters{job_name="words"} 2"#,
+        r#"aklight_job_answer_timestamp_seconds{job_name="words"} 1.5"#,
+        r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
+        "aklight_jobs_server_present{} 1",
+    ] {
+        assert_eq!(text.lines().filter(|line| *line == expect).count(), 1, "{expect}\n{text}");
+    }
+    assert!(!text.contains(r#""odd""#), "{text}");
+    produce(&mut nc, "jobs/server", &lease(now_ms() - 700_000));
+    let text = scrape();
+    assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
+    assert!(!text.contains("aklight_jobs_worker"), "{text}");
+}

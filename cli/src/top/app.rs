@@ -12,6 +12,7 @@ use ratatui::widgets::TableState;
 use super::alert::{Alert, Deed};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::detail::Detail;
+use super::jobs::Jobs;
 use super::model::{Model, Way};
 use super::queues::Queues;
 use super::record::{Key, ROLLUP};
@@ -20,7 +21,7 @@ use super::rows::{Column, Filter, Row, Sort, rows};
 /// How long a notice is shown.
 const NOTICE_MS: u64 = 6_000;
 
-/// How often the state of the cluster or of the queues is requested while it is shown.
+/// How often the state of the cluster, the queues or the jobs is requested while it is shown.
 const PAGE_EVERY_MS: u64 = 2_000;
 
 /// The interval between requests for the broker's time. The requests are repeated because the difference between the
@@ -44,6 +45,8 @@ pub enum Page {
     Cluster,
     /// Queues and their workers.
     Queues,
+    /// Jobs, and their server with its workers.
+    Jobs,
 }
 
 impl Page {
@@ -53,12 +56,14 @@ impl Page {
             Self::Containers | Self::Alerts => None,
             Self::Cluster => Some(Ask::Cluster),
             Self::Queues => Some(Ask::Queues),
+            Self::Jobs => Some(Ask::Jobs),
         }
     }
 }
 
-/// The pages, in the order in which the screen numbers them, from 1 to 4.
-pub const PAGES: [Page; 4] = [Page::Containers, Page::Alerts, Page::Cluster, Page::Queues];
+/// The pages, in the order in which the screen numbers them, from 1 to 5.
+pub const PAGES: [Page; 5] =
+    [Page::Containers, Page::Alerts, Page::Cluster, Page::Queues, Page::Jobs];
 
 /// The state of the connection to a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,6 +128,8 @@ pub struct App {
     pub members: Option<(Box<Members>, Option<Box<Members>>)>,
     /// The queues and their workers, or the reason why they are not known.
     pub queues: Option<Result<Queues, String>>,
+    /// The jobs and their server, or the reason why they are not known.
+    pub jobs: Option<Result<Jobs, String>>,
     /// The message that is shown to the user.
     pub notice: Option<Notice>,
     /// The user's name, which is stored with each action on an alert.
@@ -156,6 +163,7 @@ impl App {
             scroll: TableState::new(),
             members: None,
             queues: None,
+            jobs: None,
             notice: None,
             by,
             now_ms,
@@ -220,6 +228,8 @@ impl App {
             }
             BrokerAnswer::Queues(queues) => self.queues = Some(Ok(queues)),
             BrokerAnswer::Failed(Ask::Queues, error) => self.queues = Some(Err(error)),
+            BrokerAnswer::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
+            BrokerAnswer::Failed(Ask::Jobs, error) => self.jobs = Some(Err(error)),
             BrokerAnswer::Time(broker_ms) => self.compare(broker_ms),
             BrokerAnswer::Acted(deed, about) => self.say(format!("{} {about}", deed.done()), false),
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
@@ -306,6 +316,7 @@ impl App {
             KeyCode::Char('2') => return self.turn_to(Page::Alerts),
             KeyCode::Char('3') => return self.turn_to(Page::Cluster),
             KeyCode::Char('4') => return self.turn_to(Page::Queues),
+            KeyCode::Char('5') => return self.turn_to(Page::Jobs),
             KeyCode::Tab => return self.turn(1),
             KeyCode::BackTab => return self.turn(PAGES.len() - 1),
             code => return self.press_on_page(code),
@@ -331,7 +342,7 @@ impl App {
                 KeyCode::Esc => return self.turn_to(Page::Containers),
                 _ => {}
             },
-            (Page::Cluster | Page::Queues, _) => {
+            (Page::Cluster | Page::Queues | Page::Jobs, _) => {
                 if code == KeyCode::Esc {
                     return self.turn_to(Page::Containers);
                 }
@@ -423,7 +434,7 @@ impl App {
                 let to = moved(at, alerts.len(), steps).map(|at| alerts[at].0.clone());
                 self.selected_alert = to;
             }
-            (Page::Queues, _) => {
+            (Page::Queues | Page::Jobs, _) => {
                 *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
             }
             (Page::Cluster, _) => {}

@@ -1,5 +1,5 @@
 //! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
-//! records, read the state of the cluster or of the queues, or store a user's action on an alert.
+//! records, read the state of the cluster, the queues or the jobs, or store a user's action on an alert.
 //!
 //! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
 //! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
@@ -8,11 +8,13 @@ use aklight_common::Pattern;
 use aklight_common::client::{
     Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
 };
+use aklight_common::jobs::{SERVER, STATUS};
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::worker::{REPORTS, SHOWN_MS};
 use aklight_consumer::forgotten::Forgotten;
 
 use super::alert::Deed;
+use super::jobs::Jobs;
 use super::queues::Queues;
 use super::record::{Key, Payload, ROLLUP, Subject};
 use crate::cluster::View;
@@ -43,6 +45,8 @@ pub enum Ask {
     Cluster,
     /// The queues and their workers.
     Queues,
+    /// The jobs and their server.
+    Jobs,
     /// The broker's time.
     Time,
     /// Stores a user's action on an alert. The fields are the action, the alert's name, and the record to
@@ -61,6 +65,8 @@ pub enum BrokerAnswer {
     Cluster(Box<Members>),
     /// The queues and their workers.
     Queues(Queues),
+    /// The jobs and their server.
+    Jobs(Jobs),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
     /// The broker has stored the user's action on an alert.
@@ -117,6 +123,7 @@ impl Asker {
                 BrokerAnswer::Cluster(Box::new(Members { info, view, at_ms: now_ms }))
             }
             Ask::Queues => BrokerAnswer::Queues(self.queues(now_ms).await?),
+            Ask::Jobs => BrokerAnswer::Jobs(jobs(&mut client).await?),
             Ask::Time => BrokerAnswer::Time(client.time_ms().await?),
             Ask::Act(deed, about, record) => {
                 client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
@@ -166,6 +173,17 @@ pub async fn newest(client: &mut Client) -> Result<Vec<Message>, ClientError> {
         is_word == forgotten.covers(message.topic.as_str())
     });
     Ok(found)
+}
+
+async fn jobs(client: &mut Client) -> anyhow::Result<Jobs> {
+    let now_ms = client.time_ms().await?;
+    let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
+    let leases = match client.last(&Pattern::new(SERVER)?).await {
+        // An account may see jobs without the right to read the lease.
+        Err(ClientError::Refused(error)) if error.code.is_denial() => None,
+        leases => Some(leases?),
+    };
+    Ok(Jobs::new(&statuses, leases.as_deref(), now_ms))
 }
 
 async fn everything(

@@ -6,10 +6,10 @@
 //! keys, signals, time ──────────┘
 //! ```
 //!
-//! These modules do no I/O: `record` (reads topics and payloads), `series`, `container`, `alert`, `queues` and `model`
-//! (the monitored state), `rows` (which containers are listed, and in which order), `detail` and `app` (the selection,
-//! and what keys do), `draw` (the screen). These modules do I/O: `ask` (requests to a broker), `screen` (the terminal)
-//! and `shell` (the event loop).
+//! These modules do no I/O: `record` (reads topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
+//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `detail` and `app` (the
+//! selection, and what keys do), `draw` (the screen). These modules do I/O: `ask` (requests to a broker), `screen` (the
+//! terminal) and `shell` (the event loop).
 //!
 //! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
 //! returns the records of the last minutes, and the subscription delivers all new records. Only queues and details of
@@ -23,6 +23,7 @@ mod container;
 mod detail;
 mod draw;
 mod figures;
+mod jobs;
 mod model;
 mod once;
 mod queues;

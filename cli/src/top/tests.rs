@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::app::{App, Effect};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::draw::{Theme, draw};
+use super::jobs::Jobs;
 use super::queues::Queues;
 use super::rows::Filter;
 
@@ -306,6 +307,7 @@ fn it_is_said_when_nobody_watches_and_what_is_muted() {
     assert!(shown.contains("No consumer is running") && shown.contains("c has not run"), "{shown}");
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("no consumer runs"));
+    assert!(screen(&mut app, 80, 24)[0].contains("no consumer runs"));
     app.hear(SubscriptionEvent::Message(consumer("forgotten", &[])));
     assert!(!screen(&mut app, 140, 24).join("\n").contains("c has not run"));
 }
@@ -404,6 +406,37 @@ fn queues_are_shown_with_their_workers() {
     show_queues(&mut app, &queues, &reports);
     check(&mut app, include_str!("tests/queues.txt"));
     assert!(matches!(app.tick(NOW_MS + 2_000), Some(Ask::Queues)));
+}
+
+#[test]
+fn jobs_are_shown_with_their_server_or_without_one() {
+    let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
+                      "format": "csv", "ends": [], "dir": "/" });
+    let status = json!({ "ts": 0, "job": job, "order": 0, "is_retrying": false, "state": "running", "runs": 7,
+                         "rows": 1200, "answer_ts": NOW_MS - 5_000, "output": [], "dead": 2, "retries": 3,
+                         "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }],
+                         "error": "no disk\u{1b}[2J" });
+    let statuses = [message("jobs/status/words", &status), message("jobs/status/odd", &json!(1))];
+    let worker =
+        json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
+    let lease = json!({ "ts": NOW_MS, "valid_ms": 10_000, "server": "s1", "instance": "", "queries": 1,
+                        "workers": [worker] });
+    let leases = [message("jobs/server", &lease)];
+    let mut app = room();
+    assert!(matches!(press(&mut app, "5"), Some(Effect::Ask(Ask::Jobs))));
+    let mut shows = |jobs, texts: &[&str]| {
+        app.answered(BrokerAnswer::Jobs(jobs));
+        let shown = screen(&mut app, 80, 24).join(" ");
+        let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(texts.iter().all(|text| shown.contains(text)), "{shown}");
+        assert!(!shown.contains('\u{1b}'), "{shown}");
+    };
+    shows(Jobs::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
+    let row = "words ● running 5/6 7 1200 3 2 5s ago";
+    let all = ["Jobs 1", row, "words: no disk", "aklight job dead words", "w1 87 1/4 90 5"];
+    shows(Jobs::new(&statuses, Some(&leases), NOW_MS), &all);
+    shows(Jobs::new(&statuses, Some(&leases), NOW_MS + 15_000), &["● no server", "None runs"]);
+    shows(Jobs::new(&statuses, None, NOW_MS), &[row, "read jobs/server"]);
 }
 
 #[test]

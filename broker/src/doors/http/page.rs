@@ -44,7 +44,7 @@ macro_rules! asset {
 
 const INDEX: Asset = asset!("index.html", HTML);
 
-const ASSETS: [Asset; 39] = [
+const ASSETS: [Asset; 40] = [
     asset!("style.css", CSS),
     asset!("views.css", CSS),
     asset!("icon.svg", SVG),
@@ -63,6 +63,7 @@ const ASSETS: [Asset; 39] = [
     asset!("history.js", SCRIPT),
     asset!("host.js", SCRIPT),
     asset!("hosts.js", SCRIPT),
+    asset!("jobs.js", SCRIPT),
     asset!("limits.js", SCRIPT),
     asset!("login.js", SCRIPT),
     asset!("main.js", SCRIPT),

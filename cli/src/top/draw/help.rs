@@ -10,7 +10,7 @@ use super::theme::Theme;
 /// Every key with what it does; a line without a key is a heading.
 const KEYS: [(&str, &str); 19] = [
     ("", "Everywhere"),
-    ("1-4  tab", "containers, alerts, cluster, queues; the next page"),
+    ("1-5  tab", "containers, alerts, cluster, queues, jobs; next page"),
     ("↑ ↓  j k", "select; PgUp PgDn Home End (g G) go further"),
     ("esc  ←", "go back from a container, a filter, another page"),
     ("ctrl-z", "suspend; fg resumes"),

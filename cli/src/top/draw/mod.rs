@@ -11,6 +11,7 @@ mod cluster;
 mod detail;
 mod help;
 mod hosts;
+mod jobs;
 mod list;
 mod queues;
 mod theme;
@@ -31,7 +32,7 @@ const COLUMNS_MIN: u16 = 80;
 const LINES_MIN: u16 = 24;
 
 /// The program's name and the number of running containers are shown only if the screen is at least this wide.
-const WIDTH_WIDE: u16 = 100;
+const WIDTH_WIDE: u16 = 108;
 
 /// Draws the whole screen.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
@@ -48,6 +49,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Alerts, _) => alerts::draw(app, theme, frame, page),
         (Page::Cluster, _) => cluster::draw(app, theme, frame, page),
         (Page::Queues, _) => queues::draw(app, theme, frame, page),
+        (Page::Jobs, _) => jobs::draw(app, theme, frame, page),
     }
     footer(app, theme, frame, bottom);
     if app.help {
@@ -65,25 +67,39 @@ fn too_small(frame: &mut Frame<'_>) {
 }
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let right = link(app, theme, usize::from(area.width) / 2);
+    let mut left = pages(app, theme, area.width, true);
+    // A warning matters more than the names of the other pages.
+    if left.width() + right.width() > usize::from(area.width) {
+        left = pages(app, theme, area.width, false);
+    }
+    let right_width = u16::try_from(right.width()).unwrap_or(area.width);
+    let halves = [Constraint::Min(1), Constraint::Length(right_width)];
+    let [at_left, at_right] = Layout::horizontal(halves).areas(area);
+    frame.render_widget(left, at_left);
+    frame.render_widget(right, at_right);
+}
+
+/// Returns the pages and the counts. Without `has_names`, all pages but the current one are shown as numbers.
+fn pages(app: &App, theme: Theme, width: u16, has_names: bool) -> Line<'static> {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
     let mut left = Vec::new();
-    if area.width >= WIDTH_WIDE {
+    if width >= WIDTH_WIDE {
         left.push(Span::styled(" aklight ", theme.accent()));
     }
-    for (page, name) in PAGES.iter().zip(["1 Containers", "2 Alerts", "3 Cluster", "4 Queues"]) {
+    let names = ["Containers", "Alerts", "Cluster", "Queues", "Jobs"];
+    for ((page, name), number) in PAGES.iter().zip(names).zip(1..) {
         let style = if *page == app.page { theme.selected() } else { theme.quiet() };
-        left.push(Span::styled(format!(" {name} "), style));
+        left.push(Span::styled(format!(" {number} "), style));
+        if has_names || *page == app.page {
+            left.push(Span::styled(format!("{name} "), style));
+        }
         if *page == Page::Alerts && firing > 0 {
             left.push(Span::styled(format!("▲{firing} "), style.patch(theme.tone(Tone::Bad))));
         }
     }
-    left.extend(counts(app, theme, area.width));
-    let right = link(app, theme, usize::from(area.width) / 2);
-    let right_width = u16::try_from(right.width()).unwrap_or(area.width);
-    let halves = [Constraint::Min(1), Constraint::Length(right_width)];
-    let [at_left, at_right] = Layout::horizontal(halves).areas(area);
-    frame.render_widget(Line::from(left), at_left);
-    frame.render_widget(right, at_right);
+    left.extend(counts(app, theme, width));
+    Line::from(left)
 }
 
 /// Returns how many containers have a problem and, if there is room, how many run.
@@ -155,7 +171,7 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             &[("↑↓", "select"), ("a", "acknowledge"), ("m", "mute 1h"), ("u", "unmute")]
         }
         (Page::Cluster, _) => &[],
-        (Page::Queues, _) => &[("↑↓", "scroll")],
+        (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
     };
     let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
     let mut spans = Vec::new();

@@ -18,7 +18,7 @@ use crate::top::queues::{Queues, Worker};
 use crate::top::rows::Tone;
 
 /// The titles of the columns, and whether each holds numbers, which are aligned to the right.
-type Columns = [(&'static str, bool)];
+pub type Columns = [(&'static str, bool)];
 
 const QUEUES: &Columns = &[
     ("QUEUE", false),
@@ -42,7 +42,7 @@ const WORKERS: &Columns = &[
 ];
 
 /// A name takes at most this part of the screen's width, so that the numbers fit on the smallest screen.
-const NAME_PART: usize = 5;
+pub const NAME_PART: usize = 5;
 
 const NO_QUEUES: [&str; 4] = [
     "There are no queues yet. The first message creates one:",
@@ -120,7 +120,11 @@ fn worker(
 }
 
 /// Returns the lines of a table with its heading. Each column is as wide as its widest cell.
-fn table(theme: Theme, columns: &Columns, mut rows: Vec<Vec<Span<'static>>>) -> Vec<Line<'static>> {
+pub fn table(
+    theme: Theme,
+    columns: &Columns,
+    mut rows: Vec<Vec<Span<'static>>>,
+) -> Vec<Line<'static>> {
     let heading = theme.quiet().add_modifier(Modifier::BOLD);
     rows.insert(0, columns.iter().map(|(title, _)| Span::styled(*title, heading)).collect());
     let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);

@@ -1,17 +1,18 @@
 //! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every
-//! container in its log (`containers`), then queues and their workers (`queues`).
+//! container in its log (`containers`), then queues and their workers (`queues`), then jobs (`jobs`).
 //!
 //! Every broker has copies of all records, so all brokers report the same container values. So a scraper needs the
 //! container values of only one broker.
 //!
 //! The broker's own metrics describe all topics, so they need the right `read #`. A caller with a narrower right gets
-//! only the containers, queues and workers that it may see.
+//! only the containers, queues, jobs and workers that it may see.
 //!
 //! The reply is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
 mod containers;
 mod exposition;
+mod jobs;
 mod queues;
 
 use std::sync::Arc;
@@ -109,7 +110,9 @@ pub(super) async fn answer(
 ) -> Result<Response, Problem> {
     let metrics = &shared.metrics;
     let rights = store.caller().check("GET /metrics", "read metrics/docker/#", |rights| {
-        containers::readable(rights, containers::SAMPLES).is_some() || queues::may_see_any(rights)
+        containers::readable(rights, containers::SAMPLES).is_some()
+            || queues::may_see_any(rights)
+            || jobs::may_see_any(rights)
     })?;
     let mut own = String::new();
     if rights.has(Permission::Read, &Pattern::all()) {
@@ -125,7 +128,8 @@ pub(super) async fn answer(
         // `turn` is a semaphore permit that limits concurrent reads. It is held until the read is done, even if the
         // client no longer waits for the reply.
         let _turn = turn;
-        Ok::<_, StoreError>(containers::text(&store, names)? + &queues::text(&store, &queues)?)
+        let text = containers::text(&store, names)? + &queues::text(&store, &queues)?;
+        Ok::<_, StoreError>(text + &jobs::text(&store)?)
     });
     let others = reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
     Ok((kind, to_text(&own) + &others).into_response())

@@ -11,6 +11,7 @@ import { Cluster } from './cluster.js';
 import { ContainerView } from './container.js';
 import { el, setAttribute, setText } from './dom.js';
 import { HostView } from './host.js';
+import { Jobs } from './jobs.js';
 import { follow, logOut, loginForm, takeToken } from './login.js';
 import { Overview } from './overview.js';
 import { Own } from './own.js';
@@ -53,6 +54,7 @@ function named() {
   if (name === 'metrics') return ['metrics', () => new Own(store)];
   if (name === 'alerts') return ['alerts', () => new Alerts(store)];
   if (name === 'queues') return ['queues', () => new Queues(store)];
+  if (name === 'jobs') return ['jobs', () => new Jobs(store)];
   if (name === 'cluster') return ['cluster', () => new Cluster(store)];
   if (name === 'access') return ['access', () => new Access()];
   return ['overview', () => new Overview(store)];

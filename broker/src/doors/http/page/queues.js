@@ -76,13 +76,14 @@ export class Queues {
 }
 
 /** Shows a row for each of the first things. The note counts the others, or says `none`. */
-function fill({ root, body }, note, things, row, none) {
+export function fill({ root, body }, note, things, row, none) {
   body.replaceChildren(...things.slice(0, ROWS).map(row));
   root.hidden = things.length === 0;
   setText(note, things.length > ROWS ? `${count(things.length - ROWS)} more are not shown.` : root.hidden ? none : '');
 }
 
-const number = (value) => el('td', { class: value ? 'num' : 'num quiet' }, count(value));
+/** Creates a cell with a number, which is faint if it is 0. */
+export const number = (value) => el('td', { class: value ? 'num' : 'num quiet' }, count(value));
 
 function queue({ name, counts, bytes: size, oldest_ms: oldest }, now) {
   const hasDeadLetters = name.endsWith('.dead') && counts.waiting > 0;

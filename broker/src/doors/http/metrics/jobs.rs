@@ -1,0 +1,111 @@
+//! Writes jobs, their server and its workers as Prometheus text.
+//!
+//! The numbers of a job come from its newest status. The other numbers come from the newest lease, and are left out if
+//! the lease has passed. The label of a job is `job_name`, because Prometheus uses `job` for the scraped target.
+
+use std::collections::BTreeMap;
+
+use aklight_auth::Rights;
+use aklight_common::jobs::{Lease, SERVER, STATUS, Stage, State, Status};
+use aklight_common::record::Record;
+use aklight_store::{Access, StoreError};
+
+use super::containers::readable;
+use super::exposition::Kind::{Counter, Gauge};
+use super::exposition::{Exposition, Family, Labels};
+
+const STATE: Family = ("aklight_job_state", Gauge, "1 for the state that the job is in.");
+const TASKS: Family = ("aklight_job_tasks", Gauge, "Tasks of the present run, or of the last one.");
+const FINISHED: Family = ("aklight_job_finished_tasks", Gauge, "Finished tasks of that run.");
+const RUNS: Family = ("aklight_job_runs_total", Counter, "Runs whose output is published.");
+const ROWS: Family = ("aklight_job_rows_total", Counter, "Rows that the job has published.");
+const RETRIES: Family = (
+    "aklight_job_retries_total",
+    Counter,
+    "Runs, tasks and programs that were started again after a failure.",
+);
+const DEAD: Family =
+    ("aklight_job_dead_letters", Gauge, "Inputs for which a program has failed in every attempt.");
+const ANSWER: Family = (
+    "aklight_job_answer_timestamp_seconds",
+    Gauge,
+    "When the input of the last published run was frozen, in Unix time.",
+);
+const PRESENT: Family = ("aklight_jobs_server_present", Gauge, "1 if a jobs server runs.");
+const QUERIES: Family = ("aklight_jobs_running_queries", Gauge, "Queries that the server runs.");
+const SCORE: Family = (
+    "aklight_jobs_worker_score_ratio",
+    Gauge,
+    "The worker's score from 0 to 1. The worker with the highest one gets the next task.",
+);
+const SLOTS: Family =
+    ("aklight_jobs_worker_slots", Gauge, "Tasks that the worker can run at a time.");
+const BUSY: Family = ("aklight_jobs_worker_busy_slots", Gauge, "Tasks that the worker runs now.");
+const DONE: Family =
+    ("aklight_jobs_worker_tasks_done_total", Counter, "Tasks that have succeeded.");
+const FAILED: Family =
+    ("aklight_jobs_worker_tasks_failed_total", Counter, "Tasks that have failed.");
+
+/// Whether the rights allow to read the status of any job, or the lease.
+pub(super) fn may_see_any(rights: &Rights) -> bool {
+    [&format!("{STATUS}/+"), SERVER].into_iter().any(|pattern| readable(rights, pattern).is_some())
+}
+
+/// Returns the metrics of the jobs whose status the caller may read, and those of the server if it may read the lease.
+pub(super) fn text(store: &Access) -> Result<String, StoreError> {
+    let rights = store.caller().rights()?;
+    let mut all = Exposition::default();
+    let mut has_jobs = false;
+    if let Some(pattern) = readable(&rights, &format!("{STATUS}/+")) {
+        let found = store.newest(&[pattern])?;
+        has_jobs = !found.is_empty();
+        store.show(&found, &mut |_, _, record: &Record<'_>| put_job(&mut all, record))?;
+    }
+    if let Some(pattern) = readable(&rights, SERVER) {
+        let mut lease = None;
+        store.show(&store.newest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
+            lease = serde_json::from_slice::<Lease>(record.payload).ok();
+        })?;
+        // A broker on which jobs were never used does not report a missing server.
+        if has_jobs || lease.is_some() {
+            put_server(&mut all, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
+        }
+    }
+    Ok(all.into_text())
+}
+
+fn put_job(all: &mut Exposition, record: &Record<'_>) {
+    let status = serde_json::from_slice::<Status>(record.payload).ok();
+    // The name comes from the topic, so that no payload can repeat the series of another job.
+    let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
+    let labels = Labels::default().with("job_name", name);
+    for state in State::ALL {
+        let value = f64::from(u8::from(state == status.state));
+        all.put(STATE, &labels.clone().with("state", state.as_str()), Some(value));
+    }
+    // A sum of floats cannot overflow, whatever the record says.
+    let sum = |of: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + of(it) as f64);
+    all.put(TASKS, &labels, Some(sum(|stage| stage.tasks)));
+    all.put(FINISHED, &labels, Some(sum(|stage| stage.done)));
+    let Status { runs, rows, retries, dead, .. } = status;
+    for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
+        all.put(family, &labels, Some(count as f64));
+    }
+    all.put(ANSWER, &labels, status.answer_ts.map(|ms| ms as f64 / 1000.0));
+}
+
+fn put_server(all: &mut Exposition, lease: Option<Lease>) {
+    all.put(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
+    let Some(lease) = lease else { return };
+    all.put(QUERIES, &Labels::default(), Some(lease.queries as f64));
+    // A series must not appear twice, so only the last worker of a name is reported.
+    let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
+    for (name, worker) in workers {
+        let labels = Labels::default().with("worker", name);
+        all.put(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
+        all.put(SLOTS, &labels, Some(worker.slots.into()));
+        all.put(BUSY, &labels, Some(worker.busy.into()));
+        all.put(DONE, &labels, Some(worker.done as f64));
+        all.put(FAILED, &labels, Some(worker.failed as f64));
+    }
+}

@@ -1,0 +1,45 @@
+//! Jobs and their server, read from the newest records of their topics. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use aklight_common::client::Message;
+use aklight_common::jobs::{Lease, Status};
+
+/// What is known about the jobs server.
+#[derive(Debug)]
+pub enum Server {
+    /// A server holds this lease.
+    Present(Lease),
+    /// No server runs.
+    Absent,
+    /// The user may not read the lease.
+    Hidden,
+}
+
+/// All jobs that the user may see, and their server.
+#[derive(Debug)]
+pub struct Jobs {
+    /// The status of each job, by the name in its topic.
+    pub jobs: BTreeMap<String, Status>,
+    /// The server.
+    pub server: Server,
+}
+
+impl Jobs {
+    /// Reads the newest records of `jobs/status/+` and `jobs/server`. Malformed records are left out. `leases` is
+    /// `None` if the user may not read them.
+    ///
+    /// The lease is judged at `now_ms` only. Otherwise a slow answer would look like a server that has ended.
+    pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
+        let job = |message: &Message| {
+            let (_, name) = message.topic.as_str().rsplit_once('/')?;
+            Some((name.to_owned(), serde_json::from_slice(&message.payload).ok()?))
+        };
+        let server = leases.map_or(Server::Hidden, |leases| {
+            let lease =
+                leases.last().and_then(|it| serde_json::from_slice::<Lease>(&it.payload).ok());
+            lease.filter(|lease| lease.is_live(now_ms)).map_or(Server::Absent, Server::Present)
+        });
+        Self { jobs: statuses.iter().filter_map(job).collect(), server }
+    }
+}
