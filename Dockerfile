@@ -69,6 +69,7 @@ RUN apt-get update \
  && groupadd --gid 10001 aklight \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /app --shell /usr/sbin/nologin aklight \
  && mkdir -p /app/data /app/offsets /app/spool /app/secret /app/keys/producer /app/keys/consumer \
+      /app/keys/jobs-server /app/keys/jobs-worker \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
  && chmod g+w /app/spool /app/data
 COPY --from=build /src/target/dist/aklight /usr/local/bin/
@@ -110,9 +111,10 @@ COPY --from=build /src/target/dist/stress /app/stress
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]
 
-# For the services `keys` and `login` of docker-compose.yml. They keep no data and need no health check.
+# For the services `keys`, `jobs-keys` and `login` of docker-compose.yml. They keep no data and need no health check.
 FROM runtime AS command
 COPY docker/login /usr/local/bin/aklight-login
+COPY docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENTRYPOINT ["aklight"]
 
 # A broker, a producer and a consumer in one container, for deploy/single.yml. The last target is the default one.

@@ -1,13 +1,14 @@
 # AKLight in containers: three brokers, any one of which may fail, two producers, a consumer and, on
 # request, a container that triggers an alert.
 #
-#   docker-compose up --build                          everything but stress1; the last line is a login link
+#   docker-compose up --build                          all without a profile;  the last line is a login link
 #   docker-compose exec broker1 aklight login-link     another link; also `users`, `keys`, `topics`, `top`
 #   docker-compose logs -f consumer1                   watch the alerts
 #   AKLIGHT_SAMPLES=true docker-compose up             also log every sample
 #   docker-compose kill broker2                        no record is lost, and the cluster continues
 #   docker-compose --profile stress up -d stress1      a producer in a container of its own, and
 #   docker-compose exec stress1 ./stress cpu 30        load in that container
+#   docker-compose --profile jobs up --scale worker=5  also a jobs server and five workers (docs/jobs.md)
 #
 # producer1 also measures every container of this machine's engine, including these.
 #
@@ -62,13 +63,30 @@ x-producer-environment: &producer-environment
   AKLIGHT_KEY_FILE: /app/keys/producer/producer.key
   AKLIGHT_CA: /app/keys/producer/ca.pem
 
-# The two services that run a command and have no further work.
+# The services that run a command and have no further work.
 x-command: &command
   <<: *service
   build: { context: ., target: command }
   restart: "no"
   # producer1 does not watch them, so the page does not list them.
   labels: { aklight.enable: "false" }
+
+# The jobs server and its workers. They talk to each other without a login, on ports that are not published.
+x-jobs: &jobs
+  <<: *service
+  build: { context: ., dockerfile: jobs/Dockerfile }
+  profiles: [jobs]
+  depends_on: [jobs-keys]
+  # Programs may leave processes behind, which the first process of a container must collect.
+  init: true
+
+x-jobs-environment: &jobs-environment
+  AKLIGHT_BROKERS: *brokers
+  AKLIGHT_KEY_FILE: /app/key/key
+  AKLIGHT_CA: /app/key/ca.pem
+  AKLIGHT_PROGRAMS: /app/programs
+
+x-programs: &programs "${AKLIGHT_PROGRAMS:-./examples/word-count}:/app/programs:ro"
 
 services:
   # Runs at each `up`, and ends. It creates the cluster's secret if there is none, and derives the clients' keys from
@@ -203,10 +221,35 @@ services:
     environment: { <<: *producer-environment, AKLIGHT_ID: stress1, AKLIGHT_DOCKER: "off" }
     volumes: ["stress1-spool:/app/spool", "producer-key:/app/keys/producer:ro"]
 
+  jobs-keys:
+    <<: *command
+    profiles: [jobs]
+    entrypoint: [aklight-jobs-keys]
+    depends_on: [broker1, broker2, broker3]
+    environment: { AKLIGHT_BROKERS: *brokers, AKLIGHT_CLUSTER_SECRET_FILE: *secret }
+    volumes:
+      - "cluster-secret:/app/secret:ro"
+      - "jobs-server-key:/app/keys/jobs-server"
+      - "jobs-worker-key:/app/keys/jobs-worker"
+
+  jobs:
+    <<: *jobs
+    command: [server, --id=jobs1, "--listen=0.0.0.0:7060"]
+    environment: *jobs-environment
+    volumes: ["jobs-server-key:/app/key:ro", *programs]
+
+  worker:
+    <<: *jobs
+    command: [worker]
+    environment: *jobs-environment
+    volumes: ["jobs-worker-key:/app/key:ro", *programs]
+
 volumes:
   cluster-secret:
   producer-key:
   consumer-key:
+  jobs-server-key:
+  jobs-worker-key:
   broker1-data:
   broker2-data:
   broker3-data:

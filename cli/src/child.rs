@@ -6,6 +6,7 @@
 //! child, so start children from the main thread.
 
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::errno::Errno;
@@ -17,9 +18,15 @@ use nix::unistd::{getpid, getppid};
 /// dies.
 pub fn command(args: &[String], on_our_death: Signal) -> Command {
     // Starts the program that is running now, even if its file has since been replaced by a newer build.
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = command_of(Path::new("/proc/self/exe"), args, on_our_death);
+    command.arg0("aklight");
     command
-        .arg0("aklight")
+}
+
+/// Does the same as [`command`] for another program of AKLight.
+pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Command {
+    let mut command = Command::new(program);
+    command
         .args(args)
         // The settings file of the parent does not apply to the child.
         .env_remove("AKLIGHT_CONFIG")

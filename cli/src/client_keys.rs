@@ -44,10 +44,11 @@ impl ClientKeys {
         self.0.join(id).join("ca.pem")
     }
 
-    /// Brings the files up to date. Returns a remark for each key that was left as it is.
-    pub fn write(&self, secrets: &Secrets) -> anyhow::Result<Vec<String>> {
+    /// Brings the files of the producer's and the consumer's key up to date, and those of `others`. Returns a remark for
+    /// each key that was left as it is.
+    pub fn write(&self, secrets: &Secrets, others: &[&str]) -> anyhow::Result<Vec<String>> {
         let mut remarks = Vec::new();
-        for id in [PRODUCER_KEY, CONSUMER_KEY] {
+        for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(others) {
             let unwritable = || format!("{} cannot be written", self.0.join(id).display());
             if !self.write_one(id, secrets).with_context(unwritable)? {
                 remarks.push(format!(

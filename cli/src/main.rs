@@ -22,6 +22,7 @@ mod fetch;
 mod forget;
 mod generate;
 mod http;
+mod job;
 mod login;
 mod login_link;
 mod output;
@@ -89,6 +90,10 @@ enum Command {
     Fetch(fetch::FetchArgs),
     /// Send and receive the messages of queues, and manage queues
     Queue(queue::QueueArgs),
+    /// Answer a query in SQL over metrics, topics and files
+    Sql(job::sql::SqlArgs),
+    /// Run SQL or programs over topics and files, once or continuously
+    Job(job::JobArgs),
     /// List topics
     Topics(topics::TopicsArgs),
     /// Show brokers, leaders and how far copies are behind; add, remove or replace brokers
@@ -188,6 +193,8 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Produce(args) => produce::run(&args),
         Command::Fetch(args) => fetch::run(&args),
         Command::Queue(args) => queue::run(&args),
+        Command::Sql(args) => job::sql::run(&args),
+        Command::Job(args) => job::run(&args),
         Command::Topics(args) => topics::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::LoginLink(args) => login_link::run(&args),

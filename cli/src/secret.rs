@@ -97,7 +97,7 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
         What::Remove(args) => remove(args)?,
         What::ClientKeys { dir, cluster_secret_file } => {
             let secrets = Secrets::read_or_create(cluster_secret_file)?;
-            let mut lines = ClientKeys(dir.clone()).write(&secrets)?;
+            let mut lines = ClientKeys(dir.clone()).write(&secrets, &[])?;
             lines.push(format!("The keys of the clients are in {}.", dir.display()));
             lines.join("\n")
         }

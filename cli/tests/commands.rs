@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use assert_cmd::cargo::cargo_bin;
 
-const COMMANDS: [&str; 25] = [
+const COMMANDS: [&str; 27] = [
     "up",
     "broker",
     "producer",
@@ -18,6 +18,8 @@ const COMMANDS: [&str; 25] = [
     "produce",
     "fetch",
     "queue",
+    "sql",
+    "job",
     "topics",
     "cluster",
     "login-link",

@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 use source::Source;
 
 /// The crates that are checked.
-const CRATES: [&str; 13] = [
+const CRATES: [&str; 14] = [
     "common", "auth", "log", "queue", "store", "broker", "oracle", "producer", "consumer",
-    "stress", "sim", "bench", "cli",
+    "stress", "sim", "bench", "cli", "jobs",
 ];
 
 /// The maximum number of lines of a file, not counting its tests. A longer file usually has two
@@ -105,6 +105,15 @@ fn axum_is_named_in_one_door_only() {
     );
 }
 
+/// The SQL engine takes longer to build than all of AKLight. The lock file shows indirect dependencies too.
+#[test]
+fn the_sql_engine_stays_in_its_own_workspace() {
+    let lock = read(&root().join("Cargo.lock"));
+    for name in ["datafusion", "ballista", "object_store", "arrow"] {
+        assert!(!lock.contains(&format!("name = \"{name}")), "Cargo.lock has {name}");
+    }
+}
+
 #[test]
 fn the_log_knows_no_runtime() {
     let breaches: Vec<_> = sources()
@@ -152,6 +161,7 @@ fn time_is_passed_in() {
                 "store/src/control/",
                 "how long brokers have been back, and answers are waited for",
             ),
+            door("jobs/src/server/lease.rs", "how long a lease has not changed"),
             door("sim/src/", "the clock that a simulation controls"),
             door("bench/src/clock.rs", "real time is what the bench measures"),
         ],
@@ -184,10 +194,14 @@ fn files_are_opened_in_few_rooms() {
             door("consumer/src/alerts/dead.rs", "appends lines to alerts.dead, which is no log"),
             door("cli/src/backup/", "copies folders, and puts them back"),
             door("cli/src/client_keys.rs", "writes the files of keys, with their owner and mode"),
+            door("cli/src/job/", "reads the files of jobs and queries, and writes results"),
             door("cli/src/verify/folders.rs", "looks for logs in the folders that it is given"),
             door("cli/src/up/mod.rs", "makes its folder, for the rules of a demonstration"),
             door("cli/src/chaos/", "makes the folders of its brokers, fills a disk, removes all"),
             door("bench/src/", "measures processes in /proc, gives them folders, writes a report"),
+            door("jobs/src/args.rs", "checks the folders that the user names"),
+            door("jobs/src/shop.rs", "writes the data of an example"),
+            door("jobs/src/worker.rs", "makes and clears the folder for rows between stages"),
             door("stress/src/machine.rs", "memory and CPUs of the container are files"),
         ],
     );
@@ -201,6 +215,8 @@ fn the_environment_is_read_in_mains_and_settings() {
         &[
             door("common/src/settings.rs", "reads arguments and variables for every main"),
             door("cli/src/work/environment.rs", "finds a command in PATH, and hides keys from it"),
+            door("cli/src/job/program.rs", "finds aklight-jobs beside this program or in PATH"),
+            door("jobs/src/worker.rs", "starts itself again with the same arguments"),
             door("bench/src/programs.rs", "finds the servers of other products in PATH"),
             door("bench/src/peers/aklight.rs", "hides the users' variables from our broker"),
         ],
@@ -223,6 +239,7 @@ fn crates_import_one_way() {
         ("producer", vec!["common"]),
         ("consumer", vec!["common"]),
         ("stress", vec!["common"]),
+        ("jobs", vec!["common"]),
         // The benchmark uses no crate of AKLight. It implements AKLight's protocol itself, as it
         // does with the protocols of other products.
         ("bench", vec![]),

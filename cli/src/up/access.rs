@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aklight_auth::Secrets;
+use aklight_auth::{ROOT, Secrets};
 use anyhow::Context;
 
 use super::text;
@@ -16,6 +16,8 @@ use crate::client_keys::ClientKeys;
 pub struct Access {
     secret_file: PathBuf,
     keys: ClientKeys,
+    /// Whether the key `root` is written too, for the jobs server and its workers.
+    pub has_jobs: bool,
     /// The secrets from which the keys were last derived.
     written: Option<Secrets>,
     /// The last failure, so that it is reported only once.
@@ -25,7 +27,8 @@ pub struct Access {
 impl Access {
     /// Describes the files. `dir` is the folder of all data. Nothing is read or written yet.
     pub fn new(secret_file: PathBuf, dir: &Path) -> Self {
-        Self { secret_file, keys: ClientKeys(dir.join("keys")), written: None, trouble: None }
+        let keys = ClientKeys(dir.join("keys"));
+        Self { secret_file, keys, has_jobs: false, written: None, trouble: None }
     }
 
     /// Returns the flag with which a broker or a command finds the secret.
@@ -61,7 +64,7 @@ impl Access {
         if self.written.as_ref() == Some(&secrets) {
             return Ok(Vec::new());
         }
-        let remarks = self.keys.write(&secrets)?;
+        let remarks = self.keys.write(&secrets, if self.has_jobs { &[ROOT] } else { &[] })?;
         self.written = Some(secrets);
         Ok(remarks)
     }

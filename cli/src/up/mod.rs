@@ -22,7 +22,7 @@ mod supervisor;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, SECRET_FILE, Secrets};
+use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, ROOT, SECRET_FILE, Secrets};
 use aklight_common::atomic_file;
 use aklight_common::clock::SystemClock;
 use aklight_common::logging::{LogArgs, LogFormat};
@@ -31,6 +31,7 @@ use aklight_common::settings::state_dir;
 use anyhow::Context;
 use clap::Args;
 
+use crate::job::program::ProgramArgs;
 use access::Access;
 use layout::{Layout, PORT_MAX};
 use service::Service;
@@ -40,6 +41,9 @@ use supervisor::Supervisor;
 const STAGE_CONSUMERS: u8 = 0;
 const STAGE_PRODUCERS: u8 = 1;
 const STAGE_BROKERS: u8 = 2;
+
+/// The maximum number of workers. Each one can use all processors of the machine.
+const WORKERS_MAX: i64 = 32;
 
 /// The arguments of `aklight up`.
 #[derive(Debug, Args)]
@@ -71,6 +75,18 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_SAMPLES", value_parser = clap::builder::FalseyValueParser::new(),
           action = clap::ArgAction::SetTrue)]
     samples: bool,
+    /// Also run a jobs server with this many workers; with 0 the server computes everything itself
+    #[arg(long, env = "AKLIGHT_UP_WORKERS", value_name = "N",
+          value_parser = clap::value_parser!(u8).range(..=WORKERS_MAX))]
+    workers: Option<u8>,
+    /// The folder of the programs that jobs may run [default: none]
+    #[arg(long, value_name = "DIR", requires = "workers")]
+    programs: Option<PathBuf>,
+    /// The folder in which jobs may read and write files [default: none]
+    #[arg(long, value_name = "DIR", requires = "workers")]
+    files: Option<PathBuf>,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 /// Runs all processes until the program is ended.
@@ -78,19 +94,24 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let layout = Layout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
     private::keep();
-    private::close(&args.dir, |name| matches!(name, "data" | "spool" | "offsets" | "demo.toml"));
+    private::close(&args.dir, |name| {
+        matches!(name, "data" | "spool" | "offsets" | "jobs" | "demo.toml")
+    });
     let rules = match &args.rules {
         Some(rules) => rules.clone(),
         None => demo_rules(&args.dir)?,
     };
     // The rules are checked now, because a consumer that cannot start would be restarted for ever.
     aklight_consumer::load::load_rules(&rules)?;
-    let mut services = services(args, log, &layout, &rules);
+    let mut services = services(args, &layout, &rules);
+    services.extend(job_services(args, &layout)?);
+    with_log(&mut services, log);
     let secret_file = args.dir.join(SECRET_FILE);
     if args.closed {
         Secrets::read_or_create(&secret_file)?;
     }
-    let access = args.closed.then(|| Access::new(secret_file, &args.dir));
+    let mut access = args.closed.then(|| Access::new(secret_file, &args.dir));
+    access.iter_mut().for_each(|access| access.has_jobs = args.workers.is_some());
     with_access(&mut services, access.as_ref());
     Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?.run()
 }
@@ -107,7 +128,7 @@ fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-fn services(args: &UpArgs, log: &LogArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
+fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
     let in_dir = |name: &str| text(&args.dir.join(name));
     let brokers = ["--brokers".to_owned(), layout.for_clients()];
     let mut services = Vec::new();
@@ -132,8 +153,34 @@ fn services(args: &UpArgs, log: &LogArgs, layout: &Layout, rules: &Path) -> Vec<
     command.extend(args.samples.then(|| "--samples".to_owned()));
     command.extend(brokers);
     services.push(Service::new("consumer1", STAGE_CONSUMERS, command));
-    with_log(&mut services, log);
     services
+}
+
+/// Returns the jobs server and its workers, if `--workers` is given.
+fn job_services(args: &UpArgs, layout: &Layout) -> anyhow::Result<Vec<Service>> {
+    let Some(workers) = args.workers else { return Ok(Vec::new()) };
+    let program = args.program.find()?;
+    let mut shared = vec![format!("--brokers={}", layout.for_clients())];
+    for dir in args.programs.iter().chain(&args.files) {
+        anyhow::ensure!(dir.is_dir(), "{} is not a folder", dir.display());
+    }
+    shared.extend(args.programs.iter().map(|dir| format!("--programs={}", text(dir))));
+    let service = |role: &str, name: &str| {
+        let command = vec![role.to_owned(), format!("--id={name}")];
+        let mut service = Service::new(name, STAGE_CONSUMERS, command);
+        service.add_args(shared.clone());
+        service.program = Some(program.clone());
+        service
+    };
+    let mut server = service("server", "jobs1");
+    server.add_args((workers > 0).then(|| "--listen=127.0.0.1:0".to_owned()));
+    server.add_args(args.files.iter().map(|dir| format!("--files={}", text(dir))));
+    let workers = (1..=workers).map(|number| {
+        let mut worker = service("worker", &format!("worker{number}"));
+        worker.add_args([format!("--work-dir={}", text(&args.dir.join("jobs")))]);
+        worker
+    });
+    Ok([server].into_iter().chain(workers).collect())
 }
 
 /// Tells the brokers where the secret is, and the clients where their keys are.
@@ -143,6 +190,7 @@ fn with_access(services: &mut [Service], access: Option<&Access>) {
         match service.stage {
             STAGE_BROKERS => service.add_args([access.secret_flag()]),
             STAGE_PRODUCERS => service.add_args(access.client_flags(PRODUCER_KEY)),
+            _ if service.program.is_some() => service.add_args(access.client_flags(ROOT)),
             _ => service.add_args(access.client_flags(CONSUMER_KEY)),
         }
     }

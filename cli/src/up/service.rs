@@ -6,6 +6,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::{Child, ChildStderr, ChildStdout, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub struct Service {
     pub name: String,
     /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
     pub stage: u8,
+    /// The program, unless it is `aklight` itself.
+    pub program: Option<PathBuf>,
     args: Vec<String>,
     running: Option<Running>,
     due_ms: Option<u64>,
@@ -57,7 +60,8 @@ struct Pipe<R> {
 impl Service {
     /// Creates a process that is not started yet.
     pub fn new(name: &str, stage: u8, args: Vec<String>) -> Self {
-        Self { name: name.to_owned(), stage, args, running: None, due_ms: None, failures: 0 }
+        let name = name.to_owned();
+        Self { name, stage, program: None, args, running: None, due_ms: None, failures: 0 }
     }
 
     /// Adds arguments to the command line.
@@ -83,7 +87,11 @@ impl Service {
     /// Starts the process.
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
         self.due_ms = None;
-        let mut child = child::command(&self.args, Signal::SIGTERM)
+        let mut command = match &self.program {
+            Some(program) => child::command_of(program, &self.args, Signal::SIGTERM),
+            None => child::command(&self.args, Signal::SIGTERM),
+        };
+        let mut child = command
             // These variables are removed, because the user may have set them for another cluster.
             .env_remove("AKLIGHT_PEERS")
             .env_remove("AKLIGHT_LISTEN_PEER")

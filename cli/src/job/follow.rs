@@ -1,0 +1,149 @@
+//! Gives an order for a job, and follows the job's status until it has an answer.
+//!
+//! A jobs server carries the order out. While no server is present, a child process does ([`Beside`]). Both may work at
+//! the same time, because only one commit of a run counts.
+
+use std::process::Stdio;
+
+use aklight_common::client::{ClientConfig, Pool};
+use aklight_common::jobs::{Action, Handover, Job, Journal, State, Status};
+use anyhow::bail;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::program::{Beside, ProgramArgs};
+use crate::output::printable;
+
+/// The brokers, and the program that stands in for a server.
+pub struct Jobs<'a> {
+    /// The records about jobs.
+    pub journal: Journal,
+    config: ClientConfig,
+    program: &'a ProgramArgs,
+}
+
+impl<'a> Jobs<'a> {
+    /// Creates the connections when they are first needed.
+    pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
+        Self { journal: Journal { pool: Pool::new(config.clone()) }, config, program }
+    }
+
+    /// Starts a process for a job. `order` is the offset and the kind of the order, unless the job is a query that the
+    /// process answers on `output`.
+    pub fn beside(
+        &self,
+        job: &Job,
+        order: Option<(u64, Action)>,
+        output: Stdio,
+    ) -> anyhow::Result<Beside> {
+        let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
+        Beside::start(self.program, &Handover { brokers, login, job: job.clone(), order }, output)
+    }
+
+    /// Gives the order, and returns the status in which the job has ended. A continuous job is followed until its next
+    /// answer if a server runs it. Returns `None` after Ctrl-C, which stops the job.
+    pub async fn carry_out(&self, action: Action, job: &Job) -> anyhow::Result<Option<Status>> {
+        if self.journal.server().await?.is_none() {
+            self.program.find()?;
+        }
+        let bar = ProgressBar::new(0).with_style(ProgressStyle::with_template(
+            "{spinner} {bar:30} {pos}/{len} tasks  {elapsed}  {wide_msg}",
+        )?);
+        let followed = tokio::select! {
+            status = self.follow(action, job, &bar) => status.map(Some),
+            _ = tokio::signal::ctrl_c() => Ok(None),
+        };
+        bar.finish_and_clear();
+        if matches!(followed, Ok(None)) {
+            self.stop(job).await?;
+        }
+        followed
+    }
+
+    /// Stops a job. If no server is present to record that, this function does.
+    pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
+        let (_, order) = self.journal.order(Action::Stop, job).await?;
+        if self.journal.server().await?.is_none() {
+            let known = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
+            let known = known.unwrap_or_else(|| Status::new(job.clone(), order));
+            let ts = self.journal.pool.time_ms().await?;
+            let stopped = Status { ts, order, state: State::Stopped, ..known };
+            self.journal.write(&job.status_topic(), &stopped).await?;
+        }
+        Ok(())
+    }
+
+    async fn follow(&self, action: Action, job: &Job, bar: &ProgressBar) -> anyhow::Result<Status> {
+        let ordered_ms = self.journal.pool.time_ms().await?;
+        let position @ (_, order) = self.journal.order(action, job).await?;
+        let mut feed = self.journal.feed(&job.status_topic(), position);
+        let mut beside: Option<Beside> = None;
+        loop {
+            if let Some(ended) = beside.as_mut().and_then(|it| it.0.try_wait().ok()?)
+                && !ended.success()
+            {
+                bail!("aklight-jobs has ended before the job: {ended}");
+            }
+            if beside.is_none() && self.journal.server().await?.is_none() {
+                beside = self.stand_in(job, (order, action), bar)?;
+            }
+            for (_, status) in feed.next::<Status>().await? {
+                if status.order < order || (status.job.id != job.id && job.name.is_none()) {
+                    continue;
+                }
+                if status.job.id != job.id {
+                    bail!("another job of the same name has replaced this one");
+                }
+                let has_answered = !status.is_retrying && status.answer_ts >= Some(ordered_ms);
+                let goes_on_alone = job.every_ms.is_some() && beside.is_none() && has_answered;
+                if status.state != State::Running || goes_on_alone {
+                    return Ok(status);
+                }
+                show(bar, &status);
+            }
+            bar.tick();
+        }
+    }
+
+    /// Starts a process in place of a server. Without the program, the job waits for a server to come back.
+    fn stand_in(
+        &self,
+        job: &Job,
+        order: (u64, Action),
+        bar: &ProgressBar,
+    ) -> anyhow::Result<Option<Beside>> {
+        if self.program.find().is_err() {
+            bar.set_message("waiting for a jobs server");
+            return Ok(None);
+        }
+        if job.every_ms.is_some() {
+            bar.suspend(|| {
+                anstream::eprintln!(
+                    "No jobs server runs, so this command runs the job until Ctrl-C."
+                );
+            });
+        }
+        self.beside(job, Some(order), Stdio::null()).map(Some)
+    }
+}
+
+fn show(bar: &ProgressBar, status: &Status) {
+    let (done, tasks) = status.progress();
+    bar.set_length(tasks);
+    bar.set_position(done);
+    bar.set_message(match &status.error {
+        Some(error) => format!("trying again: {}", printable(error.as_bytes())),
+        None if status.job.every_ms.is_some() => format!("{} runs", status.runs),
+        None => String::new(),
+    });
+}
+
+/// Returns an error unless the job has an answer. The error keeps the lines of the server's text.
+pub fn check(status: &Status) -> anyhow::Result<()> {
+    let lines = status.error.iter().flat_map(|error| error.lines());
+    let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
+    match status.state {
+        State::Failed => bail!("{}", error.join("\n")),
+        State::Stopped => bail!("the job was stopped"),
+        State::Running | State::Done => Ok(()),
+    }
+}

@@ -1,0 +1,83 @@
+//! Finds the program `aklight-jobs`, and runs a job in it when no jobs server does.
+//!
+//! That program contains the SQL engine. It is not part of `aklight`, because it is several times as large. It gets the
+//! job and the user's login through a pipe, so the key never appears in a command line or an environment.
+
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use aklight_common::jobs::Handover;
+use anyhow::{Context, ensure};
+use clap::Args;
+use nix::sys::signal::Signal;
+
+use crate::child;
+
+const NAME: &str = "aklight-jobs";
+
+/// The flag that names the program.
+#[derive(Debug, Clone, Args)]
+pub struct ProgramArgs {
+    /// The program aklight-jobs [default: the one beside this program, or in PATH]
+    #[arg(long, env = "AKLIGHT_JOBS_PROGRAM", value_name = "FILE")]
+    pub jobs_program: Option<PathBuf>,
+}
+
+impl ProgramArgs {
+    /// Returns the path of the program. The error says how to get it.
+    pub fn find(&self) -> anyhow::Result<PathBuf> {
+        if let Some(named) = &self.jobs_program {
+            ensure!(named.is_file(), "--jobs-program {} does not exist", named.display());
+            return Ok(std::path::absolute(named)?);
+        }
+        let own = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
+        // The last two are where cargo puts the program in a source tree.
+        let near = own.iter().flat_map(|own| {
+            ["", "../../jobs/target/release", "../../jobs/target/debug"].map(|path| own.join(path))
+        });
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let mut files = near.chain(std::env::split_paths(&path)).map(|dir| dir.join(NAME));
+        files.find(|file| file.is_file()).context(
+            "SQL and jobs need the program aklight-jobs, which is not beside this program or in PATH. \
+             Install it with `cargo install --locked --path jobs` in AKLight's source tree, or name it with \
+             --jobs-program",
+        )
+    }
+}
+
+/// Returns the folder from which the user's relative paths start.
+pub fn current_dir() -> anyhow::Result<PathBuf> {
+    std::env::current_dir().context("the current folder cannot be read")
+}
+
+/// A process that runs one job. It is killed when this value is dropped.
+pub struct Beside(pub Child);
+
+impl Beside {
+    /// Starts the process. A query writes its result to `output`.
+    pub fn start(program: &ProgramArgs, job: &Handover, output: Stdio) -> anyhow::Result<Self> {
+        let program = program.find()?;
+        let mut command = Command::new(&program);
+        command.arg("beside").env_remove("AKLIGHT_CONFIG").stdin(Stdio::piped()).stdout(output);
+        if job.order.is_some() {
+            // Ctrl-C must reach only this process, which then records that the job was stopped.
+            command.process_group(0);
+        }
+        child::tie(&mut command, Signal::SIGKILL);
+        let failed = || format!("{} cannot be started", program.display());
+        let mut beside = Self(command.spawn().with_context(failed)?);
+        let mut input = beside.0.stdin.take().with_context(failed)?;
+        input.write_all(&serde_json::to_vec(job)?).with_context(failed)?;
+        Ok(beside)
+    }
+}
+
+impl Drop for Beside {
+    fn drop(&mut self) {
+        // Both fail only if the process has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,143 @@
+//! `aklight sql`: answers a query.
+//!
+//! A jobs server answers if one is present and the user may give it orders. Otherwise a child process answers, with the
+//! user's own rights and files. A query over files then needs no broker.
+
+use std::fs::File;
+use std::io::{IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
+
+use aklight_common::client::ClientError;
+use aklight_common::jobs::{Action, Format, Job, JournalError, Target, Work};
+use aklight_common::settings::EXIT_INTERRUPTED;
+use aklight_common::wire::ErrorCode;
+use anyhow::{Context, ensure};
+use clap::Args;
+
+use super::follow::{Jobs, check};
+use super::program::{ProgramArgs, current_dir};
+use crate::connect::{BrokerListArgs, block_on};
+use crate::output::OutputError;
+
+/// The arguments of `aklight sql`.
+#[derive(Debug, Args)]
+pub struct SqlArgs {
+    /// The statements, separated by semicolons; the result of the last one is printed [default: standard input]
+    sql: Option<String>,
+    /// Read the statements from a file
+    #[arg(long, short, value_name = "FILE", conflicts_with = "sql")]
+    file: Option<PathBuf>,
+    /// Print CSV, which is the default in a pipe
+    #[arg(long, group = "format")]
+    csv: bool,
+    /// Print one JSON object a row
+    #[arg(long, group = "format")]
+    json: bool,
+    /// Write the result to a Parquet file
+    #[arg(long, group = "format", value_name = "FILE")]
+    parquet: Option<PathBuf>,
+    /// Compute the result again in one process, and fail if it differs
+    #[arg(long)]
+    verify: bool,
+    /// Do not use a jobs server: answer on this machine, with your own rights and files
+    #[arg(long)]
+    local: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+}
+
+/// Answers the query.
+pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
+    let job = Job {
+        id: Job::new_id(None),
+        name: None,
+        work: Work::Sql { sql: args.text()?, from: None, last: None, verify: args.verify },
+        into: Target::Client,
+        format: args.format(),
+        every_ms: None,
+        ends: Vec::new(),
+        dir: current_dir()?,
+    };
+    let code = match &args.parquet {
+        Some(path) => into_file(path, |file| block_on(answer(args, job, Some(file))))?,
+        None => block_on(answer(args, job, None))?,
+    };
+    if args.verify && code == ExitCode::SUCCESS {
+        anstream::eprintln!("Verified: a second run in one process has the same result.");
+    }
+    Ok(code)
+}
+
+/// Replaces the file `path` with what `write` writes. After a failure, the old file is kept.
+fn into_file(
+    path: &Path,
+    write: impl FnOnce(File) -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
+    let partial = path.with_added_extension("partial");
+    let unwritable = || format!("{} cannot be written", path.display());
+    let written = write(File::create(&partial).with_context(unwritable)?);
+    match written {
+        Ok(code) if code == ExitCode::SUCCESS => std::fs::rename(&partial, path),
+        _ => std::fs::remove_file(&partial),
+    }
+    .with_context(unwritable)?;
+    written
+}
+
+async fn answer(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
+    let jobs = Jobs::new(args.brokers.config().await?, &args.program);
+    if !args.local && matches!(jobs.journal.server().await, Ok(Some(_))) {
+        job.ends = jobs.journal.ends().await?;
+        match jobs.carry_out(Action::Run, &job).await {
+            Ok(None) => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
+            Ok(Some(status)) => {
+                check(&status)?;
+                let output = jobs.journal.staged(&status.output).await?;
+                match file {
+                    Some(mut file) => file.write_all(&output),
+                    None => std::io::stdout().write_all(&output),
+                }
+                .map_err(OutputError::from)?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            Err(error) if is_forbidden(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let ended = jobs.beside(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
+    // The process has printed its own error, unless a signal has ended it.
+    ensure!(ended.code().is_some(), "aklight-jobs has ended before the query: {ended}");
+    Ok(if ended.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(),
+        Some(JournalError::Client(ClientError::Refused(error))) if error.code == ErrorCode::Forbidden)
+}
+
+impl SqlArgs {
+    fn text(&self) -> anyhow::Result<String> {
+        if let Some(sql) = &self.sql {
+            return Ok(sql.clone());
+        }
+        if let Some(file) = &self.file {
+            return std::fs::read_to_string(file).with_context(|| file.display().to_string());
+        }
+        let (mut input, mut sql) = (std::io::stdin(), String::new());
+        ensure!(!input.is_terminal(), "give a query, as in: aklight sql \"show tables\"");
+        input.read_to_string(&mut sql).context("standard input cannot be read")?;
+        Ok(sql)
+    }
+
+    fn format(&self) -> Format {
+        match self {
+            Self { parquet: Some(_), .. } => Format::Parquet,
+            Self { json: true, .. } => Format::Json,
+            Self { csv: false, .. } if std::io::stdout().is_terminal() => Format::Table,
+            _ => Format::Csv,
+        }
+    }
+}

@@ -1,0 +1,18 @@
+#!/usr/bin/env python3
+"""Answers the five queries with DuckDB, from the CSV files in a folder. Writes FOLDER/q1.reference and so on.
+
+usage: reference.py FOLDER
+"""
+import re
+import sys
+from pathlib import Path
+
+import duckdb
+
+HERE, FOLDER = Path(__file__).parent, Path(sys.argv[1])
+
+for table, columns in re.findall(r"TABLE (\w+) \((.*?)\)\s+STORED", (HERE / "tables.sql").read_text(), re.DOTALL):
+    duckdb.execute(f"CREATE TABLE {table} ({columns})")
+    duckdb.execute(f"INSERT INTO {table} FROM read_csv(?, header = true, all_varchar = true)", [f"{FOLDER}/{table}.csv"])
+for query in HERE.glob("q*.sql"):
+    duckdb.sql(query.read_text()).write_csv(f"{FOLDER}/{query.stem}.reference", header=True)

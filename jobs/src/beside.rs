@@ -1,0 +1,71 @@
+//! Runs one job for the command `aklight`, which has started this process because no jobs server is present.
+//!
+//! The process works for one user, with that user's login. So it may use all files, and the programs in the job's folder.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use aklight_common::client::{ClientConfig, Pool};
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_common::jobs::{Handover, Job, Work};
+use anyhow::{Context, Result, bail};
+use futures::TryStreamExt;
+
+use crate::engine::{Engine, Files, Input, Query};
+use crate::log::Window;
+use crate::output;
+use crate::programs::Programs;
+use crate::runner::Runner;
+use crate::server::orders;
+
+/// Runs the job that standard input describes.
+pub async fn run() -> Result<()> {
+    let handover = serde_json::from_reader(io::stdin().lock());
+    let Handover { brokers, login, job, order } =
+        handover.context("aklight and aklight-jobs must be of the same release")?;
+    let pool = Pool::new(ClientConfig { login, ..ClientConfig::new(brokers, "jobs") });
+    let engine = Engine::new(pool, Files::All, Programs(Some(job.dir.clone())));
+    let Some((offset, action)) = order else { return answer(&engine, &job).await };
+    let known = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
+    let status = orders::apply(known.clone(), offset, action, job.clone());
+    // A server may have begun to carry out the order.
+    let status =
+        status.or(known.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
+    Runner::new(engine, status).run().await
+}
+
+/// Writes the result of a query to standard output as it is computed.
+async fn answer(engine: &Engine, job: &Job) -> Result<()> {
+    let Work::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
+    // Both runs of `--verify` must read the same records. A query over files needs no broker.
+    let to = if *verify { engine.journal.ends().await.unwrap_or_default() } else { Vec::new() };
+    let (window, now_ms) = (Window { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
+    let input = Input { dir: &job.dir, window, now_ms, progress: Arc::default() };
+    let rows =
+        engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;
+    let mut out = BufWriter::with_capacity(64 << 10, Stdout);
+    output::write((rows.schema(), rows.err_into()), (job.format, true), &mut out).await?;
+    Ok(out.flush()?)
+}
+
+/// Standard output. The process ends without an error when the reader has seen enough, as `head` has.
+struct Stdout;
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut out = io::stdout().lock();
+        match out.write_all(bytes).and_then(|()| out.flush()) {
+            Ok(()) => Ok(bytes.len()),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+            Err(error) => {
+                // The writer of CSV would panic with this error.
+                eprintln!("aklight: the output cannot be written: {error}");
+                std::process::exit(1)
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

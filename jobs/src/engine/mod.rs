@@ -1,0 +1,216 @@
+//! Computes the rows of one run, in this process or on workers.
+//!
+//! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and places
+//! ([`stores`]). If workers are present, the same plan goes to them. [`verify`] compares the two ways.
+
+pub mod catalog;
+mod session;
+mod stores;
+mod verify;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use aklight_common::client::Pool;
+use aklight_common::jobs::Journal;
+use anyhow::{Result, ensure};
+use ballista_core::extension::SessionConfigExt;
+use ballista_core::optimizer::ballista_default_optimizer_rules;
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, SchemaRef, TimeUnit};
+use datafusion::catalog::{MemTable, MemorySchemaProvider};
+use datafusion::common::ScalarValue;
+use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryPool};
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use datafusion::execution::{SendableRecordBatchStream, SessionStateBuilder};
+use datafusion::logical_expr::{ColumnarValue, ScalarUDF, Volatility, create_udf};
+use datafusion::physical_plan::common::collect;
+use datafusion::physical_plan::memory::MemoryStream;
+use datafusion::prelude::{SessionConfig, SessionContext};
+use datafusion::sql::parser::Statement;
+
+use crate::log::{LogStore, Snapshot, Window, builtin};
+use crate::programs::Programs;
+use crate::progress::Progress;
+use crate::workers::Scheduler;
+pub use session::Session;
+pub use stores::Files;
+
+/// What all runs of a process share.
+#[derive(Clone)]
+pub struct Engine {
+    /// The brokers.
+    pub journal: Journal,
+    /// The local files that jobs may use.
+    pub files: Files,
+    /// The programs that jobs may run.
+    pub programs: Programs,
+    /// The workers, if the process takes any.
+    pub scheduler: Option<Arc<Scheduler>>,
+    memory: Arc<dyn MemoryPool>,
+}
+
+/// What one run reads.
+pub struct Input<'a> {
+    /// The folder from which relative paths start.
+    pub dir: &'a Path,
+    /// The offsets.
+    pub window: Window,
+    /// The value of `now()`, in Unix milliseconds.
+    pub now_ms: u64,
+    /// Where the run notes its progress.
+    pub progress: Arc<Progress>,
+}
+
+/// The SQL of a run.
+pub struct Query<'a> {
+    /// The statements.
+    pub sql: &'a str,
+    /// The table whose new records are the table `new`.
+    pub from: Option<&'a str>,
+    /// The table `last`.
+    pub last: Option<(SchemaRef, Vec<RecordBatch>)>,
+    /// Whether the result is computed twice.
+    pub verify: bool,
+}
+
+/// Where a plan runs.
+#[derive(Debug, Clone, Copy)]
+pub enum Place {
+    /// In this process, on all processors.
+    Here,
+    /// In this process, as one task.
+    Serial,
+    /// On workers that have this many slots.
+    Workers(usize),
+}
+
+/// Returns the settings of a runtime that can reach the log, S3 and files.
+pub fn runtime(pool: Pool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
+    let stores = stores::Stores(Arc::new(LogStore { pool, progress }));
+    RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
+}
+
+impl Engine {
+    /// Creates an engine without workers. Sorts and groups go to the disk when they would take half of the memory.
+    pub fn new(pool: Pool, files: Files, programs: Programs) -> Self {
+        let mut system = sysinfo::System::new();
+        system.refresh_memory();
+        let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
+        let memory = Arc::new(GreedyMemoryPool::new(bytes as usize / 2));
+        Self { journal: Journal { pool }, files, programs, scheduler: None, memory }
+    }
+
+    /// Returns the workers if there are any, and this process otherwise.
+    pub async fn best_place(&self) -> Place {
+        match &self.scheduler {
+            Some(scheduler) => scheduler.slots().await.map_or(Place::Here, Place::Workers),
+            None => Place::Here,
+        }
+    }
+
+    /// Creates the session of a run. Each has its own runtime, because a runtime remembers the lists of files.
+    pub fn session(&self, input: &Input<'_>, place: Place) -> Result<Session> {
+        let pool = &self.journal.pool;
+        let runtime =
+            runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
+        let state = SessionStateBuilder::new()
+            .with_default_features()
+            .with_runtime_env(runtime.build_arc()?);
+        let state = match place {
+            Place::Here => state,
+            Place::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
+            Place::Workers(slots) => state
+                .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
+                .with_optimizer_rules(ballista_default_optimizer_rules()),
+        };
+        let context = SessionContext::new_with_state(state.build());
+        context.register_udf(now(input.now_ms));
+        for catalog in context.catalog_names().iter().filter_map(|name| context.catalog(name)) {
+            catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
+        }
+        let snapshot = Snapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
+        Ok(Session {
+            context,
+            snapshot: snapshot.into(),
+            engine: self.clone(),
+            dir: input.dir.to_owned(),
+        })
+    }
+
+    /// Carries out the statements, and returns the result of the last one.
+    pub async fn query(
+        &self,
+        input: &Input<'_>,
+        query: &Query<'_>,
+    ) -> Result<SendableRecordBatchStream> {
+        let (earlier, statement) = session::parse(query.sql)?;
+        ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
+        for statement in earlier {
+            collect(self.run(input, query, statement, Place::Here).await?).await?;
+        }
+        // A job with `last` has little to do in each run. Workers would only delay it.
+        let suits =
+            query.last.is_none() && self.session(input, Place::Here)?.suits_workers(&statement);
+        let place = if suits { self.best_place().await } else { Place::Here };
+        let rows = self.run(input, query, statement.clone(), place).await?;
+        if !query.verify {
+            return Ok(rows);
+        }
+        let (schema, first) = (rows.schema(), collect(rows).await?);
+        let second = collect(self.run(input, query, statement, Place::Serial).await?).await?;
+        verify::compare(&first, &second)?;
+        Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
+    }
+
+    async fn run(
+        &self,
+        input: &Input<'_>,
+        query: &Query<'_>,
+        statement: Statement,
+        place: Place,
+    ) -> Result<SendableRecordBatchStream> {
+        let session = self.session(input, place)?;
+        if let Some(from) = query.from {
+            session.define_new(from).await?;
+        }
+        if let Some((schema, rows)) = query.last.clone() {
+            session
+                .context
+                .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
+        }
+        let plan = session.plan(statement).await?;
+        self.execute(&session, SubmitPlan::Logical(plan), place).await
+    }
+
+    /// Runs a plan in the place for which its session was created.
+    pub async fn execute(
+        &self,
+        session: &Session,
+        plan: SubmitPlan,
+        place: Place,
+    ) -> Result<SendableRecordBatchStream> {
+        if let (Place::Workers(_), Some(scheduler)) = (place, &self.scheduler) {
+            return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
+        }
+        let plan = match plan {
+            SubmitPlan::Logical(plan) => {
+                session.context.state().create_physical_plan(&plan).await?
+            }
+            SubmitPlan::Physical(plan) => plan,
+        };
+        Ok(datafusion::physical_plan::execute_stream(plan, session.context.task_ctx())?)
+    }
+}
+
+/// Returns the function `now()` with a fixed value, so that a run which is repeated or verified has the same input.
+fn now(ms: u64) -> ScalarUDF {
+    let zone: Option<Arc<str>> = Some("+00:00".into());
+    let kind = DataType::Timestamp(TimeUnit::Nanosecond, zone.clone());
+    let now =
+        ScalarValue::TimestampNanosecond(i64::try_from(ms.saturating_mul(1_000_000)).ok(), zone);
+    let body = Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
+    create_udf("now", Vec::new(), kind, Volatility::Immutable, body)
+        .with_aliases(["current_timestamp"])
+}

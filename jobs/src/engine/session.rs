@@ -1,0 +1,159 @@
+//! Plans the statements of one run.
+//!
+//! Every location that a statement names passes [`Session::locate`]. Statements that could reach a file in another way,
+//! such as `SET`, are refused.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::catalog::TableProvider;
+use datafusion::common::TableReference;
+use datafusion::datasource::listing::ListingTableUrl;
+use datafusion::logical_expr::{DdlStatement, LogicalPlan};
+use datafusion::prelude::{SQLOptions, SessionContext};
+use datafusion::sql::parser::{DFParser, Statement};
+use datafusion::sql::sqlparser::ast;
+use futures::StreamExt;
+
+use super::Engine;
+use crate::log::{Snapshot, TopicTable};
+
+/// The tables, functions and settings of one run.
+pub struct Session {
+    /// The engine's own session.
+    pub context: SessionContext,
+    /// The offsets that the run reads.
+    pub snapshot: Arc<Snapshot>,
+    pub(super) engine: Engine,
+    pub(super) dir: PathBuf,
+}
+
+/// Splits a text into statements. There is at least one.
+pub fn parse(sql: &str) -> Result<(Vec<Statement>, Statement)> {
+    let mut statements = Vec::from(DFParser::parse_sql(sql)?);
+    let last = statements.pop().context("the query is empty")?;
+    Ok((statements, last))
+}
+
+/// Whether a statement only reads.
+pub fn is_query(statement: &Statement) -> bool {
+    matches!(statement, Statement::Statement(it) if matches!(**it, ast::Statement::Query(_)))
+}
+
+impl Session {
+    /// Checks a location that the job names, and returns it as a URL or an absolute path.
+    pub fn locate(&self, location: &str) -> Result<String> {
+        self.engine.files.locate(&self.dir, location)
+    }
+
+    /// Returns the plan of a statement. A statement that changes a definition is carried out, and has an empty plan.
+    pub async fn plan(&self, mut statement: Statement) -> Result<LogicalPlan> {
+        let (mut names, is_definition) = (Vec::new(), self.prepare(&mut statement)?);
+        if matches!(&statement, Statement::Statement(it) if matches!(**it, ast::Statement::ShowTables { .. }))
+        {
+            return Ok(self.context.read_batch(self.list_tables().await?)?.into_unoptimized_plan());
+        }
+        if !is_definition {
+            names = self.context.state().resolve_table_references(&statement)?;
+        }
+        if let Statement::CopyTo(copy) = &statement {
+            self.check_is_empty(&copy.target).await?;
+        }
+        for name in names {
+            if !self.is_function(&name) && !self.context.table_exist(name.clone()).unwrap_or(false)
+            {
+                let full = name.to_vec().join(".");
+                self.context.register_table(name, self.table(&full).await?)?;
+            }
+        }
+        let plan = self.context.state().statement_to_plan(statement).await?;
+        match &plan {
+            LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it)) => {
+                self.create_table(it).await?
+            }
+            LogicalPlan::Ddl(DdlStatement::DropTable(it)) => {
+                self.drop_table(&it.name.to_string(), it.if_exists).await?;
+            }
+            _ => {
+                SQLOptions::new()
+                    .with_allow_ddl(false)
+                    .with_allow_statements(false)
+                    .verify_plan(&plan)?;
+                return Ok(plan);
+            }
+        }
+        Ok(self.context.read_empty()?.limit(0, Some(0))?.into_unoptimized_plan())
+    }
+
+    /// Checks the kind of a statement, and resolves the target of a COPY. Returns whether it changes a definition.
+    fn prepare(&self, statement: &mut Statement) -> Result<bool> {
+        const KINDS: &str = "the statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
+                             SHOW TABLES, DESCRIBE and EXPLAIN";
+        match statement {
+            Statement::CopyTo(copy) => copy.target = self.locate(&copy.target)?,
+            Statement::Explain(explain) => {
+                self.prepare(&mut explain.statement)?;
+            }
+            Statement::CreateExternalTable(_) => return Ok(true),
+            Statement::Statement(inner) => match **inner {
+                ast::Statement::Drop { object_type: ast::ObjectType::Table, .. } => {
+                    return Ok(true);
+                }
+                ast::Statement::Query(_)
+                | ast::Statement::ShowTables { .. }
+                | ast::Statement::ExplainTable { .. } => {}
+                _ => bail!(KINDS),
+            },
+            Statement::Reset(_) => bail!(KINDS),
+        }
+        Ok(false)
+    }
+
+    /// Refuses a folder with files as the target of a COPY. The engine draws the names of its files, so an export that
+    /// is repeated, also after a failure, would have its rows twice.
+    async fn check_is_empty(&self, target: &str) -> Result<()> {
+        let url = ListingTableUrl::parse(target)?;
+        let store = self.context.runtime_env().object_store(&url)?;
+        // A target that is a file has no files below it. It is replaced.
+        if let Some(Ok(file)) = store.list(Some(url.prefix())).next().await {
+            let name = file.location.filename().unwrap_or_default();
+            bail!(
+                "{target} already has files, such as {name}: remove them, or COPY to a new folder"
+            );
+        }
+        Ok(())
+    }
+
+    fn is_function(&self, name: &TableReference) -> bool {
+        self.context.table_function(name.table()).is_ok()
+    }
+
+    /// Whether workers can run a statement. They cannot divide the rows of a function such as `generate_series`.
+    pub fn suits_workers(&self, statement: &Statement) -> bool {
+        let names = self.context.state().resolve_table_references(statement).unwrap_or_default();
+        is_query(statement) && !names.is_empty() && !names.iter().any(|name| self.is_function(name))
+    }
+
+    /// Makes the records of a table since the previous run the table `new`.
+    pub async fn define_new(&self, from: &str) -> Result<()> {
+        let table: Arc<dyn TableProvider> = self.table(from).await?;
+        let table =
+            table.downcast_ref::<TopicTable>().context("from must name a table over topics")?;
+        self.context
+            .register_table("new", Arc::new(TopicTable { only_new: true, ..table.clone() }))?;
+        Ok(())
+    }
+
+    /// Returns the schema of a list of columns such as `id INT, n BIGINT`.
+    pub async fn schema_of(&self, columns: &str) -> Result<SchemaRef> {
+        let sql = format!("CREATE EXTERNAL TABLE t ({columns}) STORED AS CSV LOCATION '.'");
+        match self.context.state().create_logical_plan(&sql).await {
+            Ok(LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it))) => {
+                Ok(it.schema.inner().clone())
+            }
+            _ => bail!("last must be a list of columns, as in \"store_id INT, n BIGINT\""),
+        }
+    }
+}

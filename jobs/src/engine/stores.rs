@@ -1,0 +1,129 @@
+//! The places that a job can read and write: the log, S3, and the local files that the process was allowed.
+
+use std::collections::HashMap;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+
+use anyhow::{Context, Result, bail, ensure};
+use datafusion::common::exec_err;
+use datafusion::execution::object_store::ObjectStoreRegistry;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::{ObjectStore, local::LocalFileSystem};
+use parking_lot::Mutex;
+use url::Url;
+
+use crate::log::LogStore;
+
+/// The clients of the buckets that were used. They are kept for their connections and credentials.
+static BUCKETS: LazyLock<Mutex<HashMap<String, Arc<dyn ObjectStore>>>> =
+    LazyLock::new(Mutex::default);
+
+/// Finds the object store of a URL.
+#[derive(Debug)]
+pub struct Stores(pub Arc<LogStore>);
+
+impl ObjectStoreRegistry for Stores {
+    fn register_store(&self, _: &Url, _: Arc<dyn ObjectStore>) -> Option<Arc<dyn ObjectStore>> {
+        None
+    }
+
+    fn get_store(&self, url: &Url) -> datafusion::error::Result<Arc<dyn ObjectStore>> {
+        match (url.scheme(), url.host_str()) {
+            ("aklight", _) => Ok(self.0.clone()),
+            ("file", _) => Ok(Arc::new(LocalFileSystem::new())),
+            ("s3", Some(name)) => Ok(bucket(name)?),
+            _ => {
+                exec_err!("{url} is not a path, and does not begin with s3://BUCKET or aklight:///")
+            }
+        }
+    }
+}
+
+/// Returns the client of a bucket. Its settings are the usual variables, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL.
+fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
+    let mut buckets = BUCKETS.lock();
+    if let Some(known) = buckets.get(name) {
+        return Ok(known.clone());
+    }
+    let builder = AmazonS3Builder::from_env().with_bucket_name(name);
+    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
+    let is_plain = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
+    let store = Arc::new(builder.with_allow_http(is_plain).build()?);
+    buckets.insert(name.to_owned(), store.clone());
+    Ok(store)
+}
+
+/// The local files that jobs may use.
+#[derive(Debug, Clone)]
+pub enum Files {
+    /// All of them, because the process works for the user who started it.
+    All,
+    /// Those in a folder, whose path is canonical.
+    Within(PathBuf),
+    /// No file.
+    Denied,
+}
+
+impl Files {
+    /// Checks a location that a job names. Returns it as a URL or an absolute path. A relative path starts at `dir`.
+    pub fn locate(&self, dir: &Path, location: &str) -> Result<String> {
+        if location.starts_with("s3://") {
+            return Ok(location.to_owned());
+        }
+        let path = location.strip_prefix("file://").unwrap_or(location);
+        ensure!(!path.contains("://"), "{location} is not a path, and does not begin with s3://");
+        let path = resolved(&dir.join(path));
+        match self {
+            Self::Within(folder) if !path.starts_with(folder) => bail!(
+                "{} is outside the folder of the jobs server (--files {}): use `aklight sql --local`, or s3://",
+                path.display(),
+                folder.display()
+            ),
+            Self::Denied => bail!(
+                "the jobs server uses no local files: start it with --files DIR, or use `aklight sql --local`"
+            ),
+            _ => {}
+        }
+        let path = path.to_str().context("a path must be UTF-8")?;
+        // The engine takes a path that ends with a slash for a folder.
+        Ok(format!(
+            "{}{}",
+            path.trim_end_matches('/'),
+            if location.ends_with('/') { "/" } else { "" }
+        ))
+    }
+}
+
+/// Returns a path without `..` and without symbolic links. Its last parts need not exist.
+fn resolved(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::from("/"), |mut so_far, part| {
+        match part {
+            Component::ParentDir => drop(so_far.pop()),
+            Component::Normal(name) => so_far.push(name),
+            _ => {}
+        }
+        so_far.canonicalize().unwrap_or(so_far)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_path_leads_out_of_the_folder() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = folder.path().canonicalize().expect("it exists");
+        std::os::unix::fs::symlink("/etc", dir.join("link")).expect("a link");
+        let files = Files::Within(dir.clone());
+        let inside = files.locate(&dir, "new/../out/").expect("inside");
+        assert_eq!(inside, format!("{}/out/", dir.display()));
+        for outside in
+            ["..", "new/../../x", "/etc/passwd", "file:///etc", "link/passwd", "FILE:///etc"]
+        {
+            assert!(files.locate(&dir, outside).is_err(), "{outside}");
+        }
+        assert!(Files::Denied.locate(&dir, "x").is_err());
+        assert!(Files::Denied.locate(&dir, "s3://bucket/x").is_ok());
+    }
+}

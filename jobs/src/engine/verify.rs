@@ -1,0 +1,82 @@
+//! Compares two results of one query, for `--verify`.
+//!
+//! The order of the rows is ignored. Floating-point numbers may differ slightly, because the order of a sum changes its
+//! last digits.
+
+use anyhow::{Result, ensure};
+use datafusion::arrow::array::{AsArray, RecordBatch};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Float64Type};
+use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
+
+/// The relative difference up to which two floating-point numbers are equal.
+const TOLERANCE: f64 = 1e-9;
+
+/// The values that must be equal, and the floating-point numbers.
+type Row = (Vec<String>, Vec<f64>);
+
+/// Returns an error that shows a difference, if the results have one.
+pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
+    const HINT: &str = "this is expected only of a query that leaves a choice, such as LIMIT without a full ORDER BY";
+    let (first, second) = (sorted_rows(first)?, sorted_rows(second)?);
+    let (count, again) = (first.len(), second.len());
+    ensure!(count == again, "not verified: {count} rows at first, {again} in one process; {HINT}");
+    for (one, other) in first.iter().zip(&second) {
+        let is_near = |(a, b): (&f64, &f64)| {
+            a.total_cmp(b).is_eq() || (a - b).abs() <= TOLERANCE * a.abs().max(b.abs())
+        };
+        let is_equal = one.0 == other.0 && one.1.iter().zip(&other.1).all(is_near);
+        ensure!(is_equal, "not verified: {one:?} at first, {other:?} in one process; {HINT}");
+    }
+    Ok(())
+}
+
+fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
+    let (mut all, options) = (Vec::new(), FormatOptions::new().with_null("NULL"));
+    for batch in batches {
+        let mut rows = vec![Row::default(); batch.num_rows()];
+        for column in batch.columns() {
+            if column.data_type().is_floating() {
+                let numbers = cast(column, &DataType::Float64)?;
+                for (row, number) in rows.iter_mut().zip(numbers.as_primitive::<Float64Type>()) {
+                    row.1.push(number.unwrap_or(f64::NAN));
+                }
+            } else {
+                let values = ArrayFormatter::try_new(column, &options)?;
+                for (at, row) in rows.iter_mut().enumerate() {
+                    row.0.push(values.value(at).try_to_string()?);
+                }
+            }
+        }
+        all.extend(rows);
+    }
+    all.sort_by(|a, b| {
+        let numbers = a.1.iter().zip(&b.1).map(|(a, b)| a.total_cmp(b));
+        numbers.fold(a.0.cmp(&b.0), std::cmp::Ordering::then)
+    });
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use datafusion::arrow::array::{ArrayRef, Float64Array, StringArray};
+
+    use super::*;
+
+    fn result(rows: &[(&str, f64)]) -> [RecordBatch; 1] {
+        let names: ArrayRef = Arc::new(StringArray::from_iter_values(rows.iter().map(|it| it.0)));
+        let sums: ArrayRef = Arc::new(Float64Array::from_iter_values(rows.iter().map(|it| it.1)));
+        [RecordBatch::try_from_iter([("name", names), ("sum", sums)]).expect("a batch")]
+    }
+
+    #[test]
+    fn only_the_order_and_the_last_digits_may_differ() {
+        let first = result(&[("a", 0.1 + 0.2), ("b", 2.0)]);
+        assert!(compare(&first, &result(&[("b", 2.0), ("a", 0.3)])).is_ok());
+        assert!(compare(&first, &result(&[("b", 2.001), ("a", 0.3)])).is_err());
+        assert!(compare(&first, &result(&[("c", 2.0), ("a", 0.3)])).is_err());
+        assert!(compare(&first, &result(&[("a", 0.3)])).is_err());
+    }
+}

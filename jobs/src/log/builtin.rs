@@ -1,0 +1,117 @@
+//! The tables that exist without being defined: metrics, events and alerts. MONITORING.md describes their records.
+
+use std::sync::Arc;
+
+use aklight_common::Pattern;
+use aklight_common::metrics::Metric;
+use anyhow::Result;
+use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
+use serde_json::{Map, Value};
+
+use super::snapshot::Snapshot;
+use super::table::{Encoding, TopicTable};
+
+/// The schema of the tables of metrics.
+pub const METRICS: &str = "metrics";
+
+/// The tables besides those of the kinds of [`Metric`], with their topics and further columns.
+const OTHERS: [(&str, &str, &str); 4] = [
+    ("metrics.all", "metrics/#", ""),
+    (
+        "metrics.filesystems",
+        "metrics/docker/+/disk/fs/+",
+        "mount type bytes limit_bytes fs_used_percent fs_inodes_percent",
+    ),
+    (
+        "events",
+        "events/docker/+/+",
+        "event image restarts exit_code oom_killed failed health last_output",
+    ),
+    ("alerts", "alerts/#", "rule state severity text since consumer acknowledged_by"),
+];
+
+/// The columns with texts. The others hold numbers.
+const TEXTS: &str = "topic producer container unit mount type event image health last_output rule state \
+    severity text consumer acknowledged_by engine_error";
+
+/// The endings of the names of columns with whole numbers.
+const WHOLE: &str =
+    "bytes _us errors dropped limit restarts exit_code oom_killed failed containers refused";
+
+/// Returns the name and the topics of each table.
+pub fn names() -> impl Iterator<Item = (String, String)> {
+    let metrics = Metric::OF_CONTAINERS.into_iter().chain([Metric::Cost]).map(Metric::name);
+    let metrics =
+        metrics.map(|name| (format!("{METRICS}.{name}"), format!("metrics/docker/…/{name}")));
+    metrics.chain(OTHERS.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
+}
+
+/// Returns the table with this name. `metrics.shop` is the table of a user's own numbers below `metrics/shop`.
+pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicTable>> {
+    let level = name.strip_prefix(METRICS).and_then(|rest| rest.strip_prefix('.'));
+    let (patterns, further): (_, Vec<_>) = if let Some(metric) = level.and_then(Metric::named) {
+        let of_machines = format!("metrics/docker/+/{}", metric.name());
+        let of_containers = format!("metrics/docker/+/+/{}", metric.name());
+        (vec![of_machines, of_containers], fields_of(metric).map(column).collect())
+    } else if let Some((_, topics, columns)) = OTHERS.iter().find(|(other, ..)| *other == name) {
+        (vec![(*topics).to_owned()], columns.split_whitespace().map(column).collect())
+    } else if let Some(level) = level {
+        let pattern = format!("metrics/{level}/#");
+        let newest = snapshot.pool.last(&Pattern::new(&pattern)?).await?;
+        if newest.is_empty() {
+            return Ok(None);
+        }
+        (vec![pattern], newest.iter().flat_map(|record| columns_in(&record.payload)).collect())
+    } else {
+        return Ok(None);
+    };
+    let mut columns = Vec::from(["time", "producer", "container", "value", "unit"].map(column));
+    for column in further.into_iter().chain([column("topic")]) {
+        if columns.iter().all(|known| known.name() != column.name()) {
+            columns.push(column);
+        }
+    }
+    Ok(Some(TopicTable {
+        patterns: patterns.iter().map(|it| Pattern::new(it)).collect::<Result<_, _>>()?,
+        encoding: Encoding::Samples,
+        schema: Arc::new(Schema::new(columns)),
+        snapshot: snapshot.clone(),
+        only_new: false,
+    }))
+}
+
+/// Returns the fields of a metric's samples. The table of metrics lists only those that rules can compare.
+fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
+    let more = match metric {
+        Metric::State => "state health exit_code oom_killed failed",
+        Metric::Cost => "bytes containers dropped refused engine_error",
+        _ => "",
+    };
+    metric.about().fields.iter().copied().chain(more.split_whitespace())
+}
+
+fn column(name: &str) -> Field {
+    let kind = match name {
+        "time" | "since" => DataType::Timestamp(TimeUnit::Millisecond, Some("+00:00".into())),
+        _ if TEXTS.split_whitespace().any(|text| text == name) => DataType::Utf8,
+        _ if WHOLE.split_whitespace().any(|ending| name.ends_with(ending)) => DataType::Int64,
+        _ => DataType::Float64,
+    };
+    Field::new(name, kind, true)
+}
+
+/// Returns a column for each plain field of a user's sample.
+fn columns_in(payload: &[u8]) -> impl Iterator<Item = Field> {
+    let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
+    fields.into_iter().filter(|(name, _)| name != "ts" && name != "topic").filter_map(
+        |(name, value)| {
+            let kind = match value {
+                Value::Number(_) => DataType::Float64,
+                Value::String(_) => DataType::Utf8,
+                Value::Bool(_) => DataType::Boolean,
+                _ => return None,
+            };
+            Some(Field::new(name, kind, true))
+        },
+    )
+}

@@ -1,0 +1,18 @@
+//! Shows the log to the SQL engine as a folder of immutable files.
+//!
+//! A file is a [`Piece`]: the records of some topics in a range of offsets of one partition. Its path says all that, so
+//! a worker can read it without further information. [`LogStore`] reads pieces. [`Snapshot`] freezes the offsets of a
+//! run and cuts them into pieces. [`TopicTable`] is a table over pieces, and [`builtin`] defines the tables of metrics,
+//! events and alerts. `narrow` turns the filters of a query into fewer topics and offsets.
+
+pub mod builtin;
+mod narrow;
+mod piece;
+mod snapshot;
+mod store;
+mod table;
+
+pub use piece::{Piece, Shape};
+pub use snapshot::{Snapshot, Window};
+pub use store::{LOG_URL, LogStore};
+pub use table::{Encoding, TopicTable};

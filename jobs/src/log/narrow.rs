@@ -1,0 +1,163 @@
+//! Finds the topics and offsets that can hold the rows for which a query's filters are true.
+//!
+//! The engine applies the filters again, so reading too much is only slow. Reading too little would be a wrong answer.
+//!
+//! `time` is when a sample was measured, but the log's index knows when it came in. So this module assumes two things
+//! of AKLight's producers. A machine's clock is at most [`AHEAD_MS`] ahead of the broker's. The samples of one topic
+//! arrive in the order in which they were measured, although they may be late by any time.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use aklight_common::client::{FetchRequest, Pool, TopicCount};
+use aklight_common::wire::ErrorCode;
+use aklight_common::{Offset, PartitionId, Pattern, client::ClientError};
+use anyhow::Result;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
+use datafusion::arrow::datatypes::DataType;
+use datafusion::catalog::Session;
+use datafusion::common::{DFSchema, ScalarValue};
+use datafusion::logical_expr::expr_rewriter::unnormalize_col;
+use datafusion::logical_expr::utils::conjunction;
+use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
+
+use super::piece::{Labels, Sample};
+
+/// How far a machine's clock may be ahead of the broker's, in milliseconds.
+const AHEAD_MS: u64 = 5 * 60_000;
+
+/// How long a sample normally takes at most to reach the log, in milliseconds. Later ones are found too, at a higher cost.
+const DELAY_MS: u64 = 60_000;
+
+/// Up to this many topics are read one by one. Each of them costs a walk through the log's index.
+const SINGLE_TOPICS_MAX: usize = 4;
+
+/// Up to this many topics are checked for late samples. With more, the log is read to its end.
+const CHECKED_TOPICS_MAX: usize = 1_000;
+
+/// Applies the filters that need only the topic. Returns the patterns to read, and the topics that pass.
+pub fn topics(
+    state: &dyn Session,
+    filters: &[Expr],
+    pattern: &Pattern,
+    all: Vec<TopicCount>,
+) -> Result<(Vec<Pattern>, Vec<TopicCount>)> {
+    let labels: Vec<_> = all.iter().map(|it| Labels::of(it.topic.as_str())).collect();
+    let column = |label: for<'a> fn(&Labels<'a>) -> Option<&'a str>| -> ArrayRef {
+        Arc::new(labels.iter().map(label).collect::<StringArray>())
+    };
+    let batch = RecordBatch::try_from_iter_with_nullable([
+        ("topic", column(|it| Some(it.topic)), true),
+        ("producer", column(|it| it.producer), true),
+        ("container", column(|it| it.container), true),
+    ])?;
+    let needs_only_labels = |filter: &&Expr| {
+        let columns = filter.column_refs();
+        !filter.is_volatile() && columns.iter().all(|it| batch.column_by_name(&it.name).is_some())
+    };
+    let usable = filters.iter().filter(needs_only_labels).cloned().map(unnormalize_col);
+    let Some(filter) = conjunction(usable) else { return Ok((vec![pattern.clone()], all)) };
+    let filter = state.create_physical_expr(filter, &DFSchema::try_from(batch.schema())?)?;
+    let passes = filter.evaluate(&batch)?.into_array(batch.num_rows())?;
+    let passing = all.iter().zip(passes.as_boolean()).filter(|(_, passes)| *passes == Some(true));
+    let passing: Vec<_> = passing.map(|(topic, _)| topic.clone()).collect();
+    if passing.len() > SINGLE_TOPICS_MAX {
+        return Ok((vec![pattern.clone()], passing));
+    }
+    let patterns = passing.iter().map(|it| Pattern::new(it.topic.as_str()));
+    Ok((patterns.collect::<Result<_, _>>()?, passing))
+}
+
+/// Applies the filters on `time` to the offsets of each partition.
+pub async fn offsets(
+    pool: &Pool,
+    filters: &[Expr],
+    topics: &[TopicCount],
+    mut offsets: Vec<Range<u64>>,
+) -> Result<Vec<Range<u64>>> {
+    // The samples of users may be imported in any order, and with any time.
+    if topics.iter().any(|it| Labels::of(it.topic.as_str()).producer.is_none()) {
+        return Ok(offsets);
+    }
+    let bounds = || filters.iter().filter_map(bound);
+    let earliest = bounds().filter(|(op, _)| !matches!(op, Operator::Lt | Operator::LtEq));
+    let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
+    let (earliest, latest) = (earliest.map(|(_, ms)| ms).max(), latest.map(|(_, ms)| ms).min());
+    if let Some(ms) = earliest {
+        for (range, start) in
+            offsets.iter_mut().zip(since(pool, ms.saturating_sub(AHEAD_MS)).await?)
+        {
+            range.start = range.start.max(start.0);
+        }
+    }
+    if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
+        let ends = since(pool, ms.saturating_add(DELAY_MS)).await?;
+        for ((partition, range), end) in (0..).map(PartitionId).zip(&mut offsets).zip(ends) {
+            if end.0 < range.end && !has_late(pool, topics, (partition, end), ms).await? {
+                range.end = end.0;
+            }
+        }
+    }
+    Ok(offsets)
+}
+
+/// Asks the log's index. A broker of an earlier release cannot be asked, and the result is then empty.
+async fn since(pool: &Pool, ms: u64) -> Result<Vec<Offset>> {
+    match pool.since(ms).await {
+        Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => Ok(Vec::new()),
+        offsets => Ok(offsets?),
+    }
+}
+
+/// Whether a sample from the position `from` on may have been measured at or before `ms`.
+async fn has_late(
+    pool: &Pool,
+    topics: &[TopicCount],
+    (partition, offset): (PartitionId, Offset),
+    ms: u64,
+) -> Result<bool> {
+    for TopicCount { topic, .. } in topics {
+        let (pattern, partition) = (Pattern::new(topic.as_str())?, Some(partition));
+        let next =
+            pool.fetch(&FetchRequest { pattern, offset, partition, max: 1, wait_ms: 0 }).await?;
+        let is_after = |payload| Sample::of(payload).and_then(|it| it.ts) > i64::try_from(ms).ok();
+        if next.messages.first().is_some_and(|next| !is_after(&next.payload)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the operator and the Unix milliseconds of a filter that compares `time` with a constant.
+fn bound(filter: &Expr) -> Option<(Operator, u64)> {
+    use Operator::{Eq, Gt, GtEq, Lt, LtEq};
+    let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Gt | GtEq | Lt | LtEq), right }) =
+        filter
+    else {
+        return None;
+    };
+    let (op, constant) = match (is_time(left), is_time(right)) {
+        (true, false) => (*op, right.as_literal()?),
+        (false, true) => (op.swap()?, left.as_literal()?),
+        _ => return None,
+    };
+    let ms = match constant {
+        ScalarValue::TimestampMillisecond(Some(ms), _) => *ms,
+        ScalarValue::TimestampMicrosecond(Some(us), _) => us / 1_000,
+        ScalarValue::TimestampNanosecond(Some(ns), _) => ns / 1_000_000,
+        _ => return None,
+    };
+    Some((op, u64::try_from(ms).unwrap_or(0)))
+}
+
+/// Whether an expression is the column `time`, possibly with another precision.
+fn is_time(expr: &Expr) -> bool {
+    match expr {
+        Expr::Column(column) => column.name == "time",
+        Expr::Cast(cast) => {
+            matches!(cast.field.data_type(), DataType::Timestamp(..))
+                && matches!(&*cast.expr, Expr::Column(column) if column.name == "time")
+        }
+        _ => false,
+    }
+}

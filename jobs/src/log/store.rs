@@ -1,0 +1,135 @@
+//! Reads pieces of the log for the engine, which takes them for files in an object store.
+
+use std::fmt;
+use std::sync::Arc;
+
+use aklight_common::client::{FetchRequest, Pool};
+use aklight_common::{Offset, PartitionId};
+use async_trait::async_trait;
+use bytes::Bytes;
+use datafusion::datasource::listing::PartitionedFile;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+
+use super::piece::Piece;
+use crate::failure;
+use crate::progress::Progress;
+
+/// The URL of the store in a plan.
+pub const LOG_URL: &str = "aklight://log";
+
+/// The limits of the number of records in one FETCH. A FETCH has no last offset, so it may return records after the
+/// piece. It therefore begins small, and doubles as long as its records are needed.
+const FETCH_RECORDS: std::ops::RangeInclusive<u64> = 256..=16_384;
+
+/// The size that a FETCH should not exceed, in bytes. It gets fewer records after one that did.
+const FETCH_BYTES_MAX: usize = 4 << 20;
+
+/// The log as an object store that can only be read.
+#[derive(Debug)]
+pub struct LogStore {
+    /// The connections.
+    pub pool: Pool,
+    /// Counts the pieces that were read.
+    pub progress: Arc<Progress>,
+}
+
+impl LogStore {
+    /// Returns a piece as the engine names a file. Its true size is not known. With one byte, the engine neither skips
+    /// it nor splits it.
+    pub fn file(piece: &Piece) -> PartitionedFile {
+        PartitionedFile::new(piece.path(), 1)
+    }
+
+    fn read(&self, piece: Piece) -> impl Stream<Item = Result<Bytes>> + use<> {
+        let Piece { shape, pattern, partition, offsets } = piece;
+        let (offset, partition) = (Offset(offsets.start), Some(PartitionId(partition)));
+        let first =
+            FetchRequest { pattern, offset, partition, max: *FETCH_RECORDS.start(), wait_ms: 0 };
+        let (pool, progress, end) = (self.pool.clone(), self.progress.clone(), Offset(offsets.end));
+        stream::try_unfold(first, move |mut request| {
+            let (pool, progress) = (pool.clone(), progress.clone());
+            async move {
+                if request.offset >= end {
+                    progress.finish_piece();
+                    return Ok(None);
+                }
+                request.max = request.max.min(end.0 - request.offset.0);
+                let write =
+                    |out: &mut _, topic: &str, payload: &[u8]| shape.write(out, topic, payload);
+                let fetched = pool.fetch_into(&request, end, write).await;
+                let (lines, offset) =
+                    fetched.map_err(|error| failed(failure::of_broker(&error)))?;
+                let max = match lines.len() {
+                    ..FETCH_BYTES_MAX => (request.max * 2).min(*FETCH_RECORDS.end()),
+                    _ => request.max.div_ceil(2),
+                };
+                Ok(Some((Bytes::from(lines), FetchRequest { offset, max, ..request })))
+            }
+        })
+    }
+}
+
+fn failed(text: String) -> Error {
+    Error::Generic { store: "log", source: text.into() }
+}
+
+fn read_only() -> Error {
+    failed("SQL can only read topics: to write one, use a job with into".to_owned())
+}
+
+impl fmt::Display for LogStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(LOG_URL)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for LogStore {
+    async fn get_opts(&self, location: &Path, _: GetOptions) -> Result<GetResult> {
+        let piece = Piece::of_path(location.as_ref()).ok_or_else(read_only)?;
+        let meta = Self::file(&piece).object_meta;
+        // The engine's readers take an empty chunk for the end of the file.
+        let chunks = self
+            .read(piece)
+            .filter(|it| std::future::ready(!it.as_ref().is_ok_and(Bytes::is_empty)));
+        let payload = GetResultPayload::Stream(chunks.boxed());
+        Ok(GetResult { payload, range: 0..meta.size, meta, attributes: Default::default() })
+    }
+
+    async fn put_opts(&self, _: &Path, _: PutPayload, _: PutOptions) -> Result<PutResult> {
+        Err(read_only())
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        _: &Path,
+        _: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        Err(read_only())
+    }
+
+    fn delete_stream(
+        &self,
+        _: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        stream::iter([Err(read_only())]).boxed()
+    }
+
+    fn list(&self, _: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        stream::iter([Err(read_only())]).boxed()
+    }
+
+    async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {
+        Err(read_only())
+    }
+
+    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
+        Err(read_only())
+    }
+}

@@ -1,0 +1,135 @@
+//! A table whose rows are records. A scan of it is an ordinary scan of CSV or JSON files, whose files are pieces.
+
+use std::sync::Arc;
+
+use aklight_common::Pattern;
+use async_trait::async_trait;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::catalog::{Session, TableProvider};
+use datafusion::common::stats::Precision;
+use datafusion::common::{DataFusionError, Statistics};
+use datafusion::config::CsvOptions;
+use datafusion::datasource::physical_plan::{
+    CsvSource, FileGroup, FileScanConfigBuilder, FileSource, JsonSource,
+};
+use datafusion::datasource::source::DataSourceExec;
+use datafusion::execution::object_store::ObjectStoreUrl;
+use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
+use datafusion::physical_plan::ExecutionPlan;
+
+use super::narrow;
+use super::piece::{Piece, Shape};
+use super::snapshot::Snapshot;
+use super::store::{LOG_URL, LogStore};
+use crate::failure;
+
+/// The assumed size of a value in bytes. The planner compares sizes to choose the side of a join that it keeps in memory.
+const VALUE_BYTES: usize = 16;
+
+/// What the payloads of a table are.
+#[derive(Debug, Clone)]
+pub enum Encoding {
+    /// Lines of CSV.
+    Csv(Box<CsvOptions>),
+    /// JSON objects.
+    Json,
+    /// Samples, as MONITORING.md describes them. The table has the columns `time`, `topic`, `producer` and `container`.
+    Samples,
+}
+
+/// A table over the records of some topics.
+#[derive(Debug, Clone)]
+pub struct TopicTable {
+    /// The topics. No topic matches two of the patterns.
+    pub patterns: Vec<Pattern>,
+    /// What the payloads are.
+    pub encoding: Encoding,
+    /// The columns.
+    pub schema: SchemaRef,
+    /// The offsets.
+    pub snapshot: Arc<Snapshot>,
+    /// Whether the table has only the records since the previous run.
+    pub only_new: bool,
+}
+
+impl TopicTable {
+    /// Returns the pieces of each task, and an estimate of the number of records in them.
+    async fn tasks(
+        &self,
+        state: &dyn Session,
+        filters: &[Expr],
+    ) -> anyhow::Result<(Vec<Vec<Piece>>, u64)> {
+        let pool = &self.snapshot.pool;
+        let offsets = self.snapshot.offsets(self.only_new).await?;
+        let (mut ranges, mut records) = (Vec::new(), 0);
+        for pattern in &self.patterns {
+            let all = pool.topics(pattern).await?;
+            let (patterns, topics) = narrow::topics(state, filters, pattern, all)?;
+            records += topics.iter().map(|topic| topic.records).sum::<u64>();
+            let offsets = narrow::offsets(pool, filters, &topics, offsets.clone()).await?;
+            for pattern in patterns {
+                ranges
+                    .extend((0..).zip(&offsets).map(|(id, it)| (pattern.clone(), id, it.clone())));
+            }
+        }
+        let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();
+        let shape = match &self.encoding {
+            Encoding::Csv(csv) if csv.escape.is_none() => Shape::Csv(csv.delimiter, csv.quote),
+            Encoding::Csv(_) | Encoding::Json => Shape::Plain,
+            Encoding::Samples => Shape::Labelled,
+        };
+        let tasks = self.snapshot.deal(shape, &ranges, state.config().target_partitions());
+        Ok((tasks, records.min(offsets)))
+    }
+}
+
+#[async_trait]
+impl TableProvider for TopicTable {
+    fn schema(&self) -> SchemaRef {
+        self.schema.clone()
+    }
+
+    fn table_type(&self) -> TableType {
+        TableType::Base
+    }
+
+    fn supports_filters_pushdown(
+        &self,
+        filters: &[&Expr],
+    ) -> datafusion::error::Result<Vec<TableProviderFilterPushDown>> {
+        let support = match self.encoding {
+            Encoding::Samples => TableProviderFilterPushDown::Inexact,
+            Encoding::Csv(_) | Encoding::Json => TableProviderFilterPushDown::Unsupported,
+        };
+        Ok(vec![support; filters.len()])
+    }
+
+    async fn scan(
+        &self,
+        state: &dyn Session,
+        projection: Option<&Vec<usize>>,
+        filters: &[Expr],
+        limit: Option<usize>,
+    ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
+        let tasks = self.tasks(state, filters).await;
+        let (tasks, records) =
+            tasks.map_err(|error| DataFusionError::Execution(failure::text(&error)))?;
+        let source: Arc<dyn FileSource> = match &self.encoding {
+            Encoding::Csv(options) => {
+                Arc::new(CsvSource::new(self.schema()).with_csv_options((**options).clone()))
+            }
+            Encoding::Json | Encoding::Samples => Arc::new(JsonSource::new(self.schema())),
+        };
+        let group = |pieces: &Vec<_>| FileGroup::new(pieces.iter().map(LogStore::file).collect());
+        let bytes = records as usize * self.schema.fields().len() * VALUE_BYTES;
+        let statistics = Statistics::new_unknown(&self.schema)
+            .with_num_rows(Precision::Inexact(records as usize))
+            .with_total_byte_size(Precision::Inexact(bytes));
+        let scan = FileScanConfigBuilder::new(ObjectStoreUrl::parse(LOG_URL)?, source)
+            .with_file_groups(tasks.iter().map(group).collect())
+            .with_statistics(statistics)
+            .with_projection_indices(projection.cloned())?
+            .with_limit(limit);
+        Ok(DataSourceExec::from_data_source(scan.build()))
+    }
+}

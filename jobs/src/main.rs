@@ -1,0 +1,110 @@
+//! `aklight-jobs`: SQL and map-reduce over AKLight's topics, queues and files.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`log`] | shows topics to the engine as files and tables |
+//! | [`engine`] | plans and runs SQL with DataFusion |
+//! | [`programs`] | runs `map` and `reduce` |
+//! | [`workers`] | runs plans on other processes with Ballista |
+//! | [`worker`] | is such a process |
+//! | [`runner`] | freezes, stages, commits and publishes the runs of one job |
+//! | [`server`] | holds the lease, and carries out the orders of clients |
+//! | [`beside`] | runs one job for the command `aklight` when no server is present |
+//!
+//! `aklight_common::jobs` defines the records through which clients and servers talk.
+
+mod args;
+mod beside;
+mod engine;
+mod failure;
+mod log;
+mod output;
+mod programs;
+mod progress;
+mod runner;
+mod server;
+mod shop;
+mod worker;
+mod workers;
+
+use std::process::ExitCode;
+
+use aklight_common::logging::LogArgs;
+use aklight_common::settings;
+use clap::{Parser, Subcommand};
+use tokio::runtime::Builder;
+
+/// Ballista logs every task, and each failure that it recovers from.
+const SERVICE_LOG: &str =
+    "info,ballista_core=error,ballista_scheduler=warn,ballista_executor=error";
+
+/// The stack of a thread, in bytes. The engine walks plans recursively.
+const STACK_BYTES: usize = 16 << 20;
+
+/// SQL and map-reduce over AKLight's topics, queues and files.
+///
+/// `aklight sql` and `aklight job` use this program. Start a server to keep jobs running, and workers to use more machines.
+#[derive(Debug, Parser)]
+#[command(name = "aklight-jobs", version, max_term_width = 100)]
+struct Cli {
+    #[command(flatten)]
+    log: LogArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run the jobs and queries of a cluster; of several servers, one is active
+    Server(args::ServerArgs),
+    /// Run tasks for the active server
+    Worker(args::WorkerArgs),
+    /// Generate the data of the coffee shop example
+    ShopData(shop::ShopArgs),
+    /// Run the job that `aklight` writes to standard input
+    #[command(hide = true)]
+    Beside,
+}
+
+fn main() -> ExitCode {
+    // A worker starts itself again as /proc/self/exe. Without this call, process lists would show it as `exe`.
+    let _ = nix::sys::prctl::set_name(c"aklight-jobs");
+    let Cli { mut log, command } = settings::parse();
+    let is_service = matches!(command, Command::Server(_) | Command::Worker(_));
+    if is_service && std::env::var_os("RUST_LOG").is_none() {
+        log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
+    }
+    log.init_quiet();
+    let name = if matches!(command, Command::Beside) { "aklight" } else { "aklight-jobs" };
+    run(command).map_or_else(
+        |error| {
+            let text = failure::text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
+            // The text may quote a record, which must not steer the terminal.
+            eprintln!(
+                "{name}: {}",
+                text.replace(|c| c != '\n' && aklight_common::text::steers(c), "\u{fffd}")
+            );
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+fn run(command: Command) -> anyhow::Result<()> {
+    let runtime =
+        || Builder::new_multi_thread().enable_all().thread_stack_size(STACK_BYTES).build();
+    let main = runtime()?;
+    let ended = match command {
+        Command::Server(args) => {
+            let compute = runtime()?;
+            let ended = main.block_on(server::run(&args, compute.handle()));
+            compute.shutdown_background();
+            ended
+        }
+        Command::Worker(args) => main.block_on(worker::run(&args)),
+        Command::ShopData(args) => shop::run(&args),
+        Command::Beside => main.block_on(beside::run()),
+    };
+    main.shutdown_background();
+    ended
+}

@@ -1,0 +1,118 @@
+//! Writes rows as a table, CSV, JSON or Parquet.
+
+use std::io::Write;
+
+use aklight_common::jobs::Format;
+use aklight_common::text::steers;
+use anyhow::Result;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::util::pretty::pretty_format_batches_with_schema;
+use datafusion::arrow::{csv, json};
+use datafusion::parquet::arrow::ArrowWriter;
+use datafusion::parquet::basic::Compression;
+use datafusion::parquet::file::properties::WriterProperties;
+use futures::{Stream, StreamExt};
+
+/// The maximum number of rows in a table. Nobody reads more in a terminal, and all of them must be in memory.
+const TABLE_ROWS_MAX: usize = 1_000;
+
+/// Writes all rows, and returns their number. A result without columns, such as that of `DROP TABLE`, writes nothing.
+pub async fn write(
+    (schema, mut rows): (SchemaRef, impl Stream<Item = Result<RecordBatch>> + Unpin),
+    (format, has_header): (Format, bool),
+    out: &mut (impl Write + Send),
+) -> Result<u64> {
+    let mut writer = match format {
+        _ if schema.fields().is_empty() => return Ok(0),
+        Format::Table => Writer::Table(Vec::new(), out),
+        Format::Csv => Writer::Csv(csv::WriterBuilder::new().with_header(has_header).build(out)),
+        Format::Json => {
+            Writer::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
+        }
+        Format::Parquet => {
+            let properties =
+                WriterProperties::builder().set_compression(Compression::ZSTD(Default::default()));
+            Writer::Parquet(Box::new(ArrowWriter::try_new(
+                out,
+                schema.clone(),
+                Some(properties.build()),
+            )?))
+        }
+    };
+    let mut count = 0;
+    while let Some(batch) = rows.next().await {
+        let batch = batch?;
+        writer.write(&batch, count)?;
+        count += batch.num_rows();
+    }
+    writer.finish(schema, count)?;
+    Ok(count as u64)
+}
+
+enum Writer<W: Write + Send> {
+    Table(Vec<RecordBatch>, W),
+    Csv(csv::Writer<W>),
+    Json(json::LineDelimitedWriter<W>),
+    Parquet(Box<ArrowWriter<W>>),
+}
+
+impl<W: Write + Send> Writer<W> {
+    fn write(&mut self, batch: &RecordBatch, rows_before: usize) -> Result<()> {
+        match self {
+            Self::Table(shown, _) => {
+                let room = TABLE_ROWS_MAX.saturating_sub(rows_before).min(batch.num_rows());
+                shown.extend((room > 0).then(|| batch.slice(0, room)));
+            }
+            Self::Csv(writer) => writer.write(batch)?,
+            Self::Json(writer) => writer.write(batch)?,
+            Self::Parquet(writer) => writer.write(batch)?,
+        }
+        Ok(())
+    }
+
+    fn finish(self, schema: SchemaRef, count: usize) -> Result<()> {
+        match self {
+            Self::Table(shown, mut out) => {
+                let schema = shown.first().map_or(schema, RecordBatch::schema);
+                let table = pretty_format_batches_with_schema(schema, &shown)?.to_string();
+                // Anybody may have written the records, and they must not steer the terminal.
+                writeln!(out, "{}", table.replace(|c| c != '\n' && steers(c), "\u{fffd}"))?;
+                if count > TABLE_ROWS_MAX {
+                    writeln!(
+                        out,
+                        "{TABLE_ROWS_MAX} of {count} rows are shown. --csv prints all of them."
+                    )?;
+                }
+            }
+            // An empty result still has its header line.
+            Self::Csv(mut writer) => writer.write(&RecordBatch::new_empty(schema))?,
+            Self::Json(mut writer) => writer.finish()?,
+            Self::Parquet(writer) => drop(writer.close()?),
+        }
+        Ok(())
+    }
+}
+
+/// Splits lines into the payloads of records. In CSV, a line break between quotes belongs to its row.
+pub fn records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
+    let mut is_quoted = false;
+    let ends_row = |byte: &u8| {
+        is_quoted ^= is_csv && *byte == b'"';
+        *byte == b'\n' && !is_quoted
+    };
+    lines.strip_suffix(b"\n").map_or_else(Vec::new, |lines| lines.split(ends_row).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_break_in_a_field_of_csv_does_not_end_the_record() {
+        let lines = b"1,\"a\n\"\"b\"\n\n2,c\n";
+        assert_eq!(records(lines, true), [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]);
+        assert_eq!(records(lines, false).len(), 4);
+        assert!(records(b"", true).is_empty());
+    }
+}

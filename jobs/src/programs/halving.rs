@@ -1,0 +1,169 @@
+//! Finds the records for which a program fails, and processes all others.
+//!
+//! The output of a process counts only if it succeeds. After a failure the input is tried once more, and then in halves,
+//! until a single unit is left. A unit is a line for `map`, and all lines of a key for `reduce`.
+
+use aklight_common::jobs::DeadLetter;
+use anyhow::{Result, bail, ensure};
+
+use super::process::{Failure, Program};
+use super::{DEAD_LETTERS_MAX, Role, key_of};
+
+/// A program that fails for this many units, and has succeeded for none, is broken. Finding all of them would take hours.
+const FAILURES_IN_A_ROW_MAX: usize = 20;
+
+/// The number of characters that a dead letter keeps of its record, and of the error. All dead letters of a run must
+/// fit into its commit.
+const TEXT_CHARS_MAX: usize = 300;
+
+/// What a program has made of an input.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The lines that it has written.
+    pub output: Vec<u8>,
+    /// The units for which it fails.
+    pub dead: Vec<DeadLetter>,
+    /// Whether it was started again after a failure.
+    pub was_retried: bool,
+}
+
+/// Runs a program over `input`, which consists of whole lines.
+pub async fn process(program: &Program, role: Role, input: &[u8]) -> Result<Outcome> {
+    for was_retried in [false, true] {
+        if let Ok(output) = program.run(input).await? {
+            return Ok(Outcome { output, dead: Vec::new(), was_retried });
+        }
+    }
+    let command = &program.command;
+    if let Err(Failure { error, .. }) = program.run(b"").await? {
+        bail!("{command} fails even without input: {error}");
+    }
+    let bounds = bounds(role, input);
+    let (mut outcome, mut has_succeeded) =
+        (Outcome { was_retried: true, ..Outcome::default() }, false);
+    let (units, mut waiting) = (bounds.len() - 1, Vec::new());
+    waiting.extend([units / 2..units, 0..units / 2].into_iter().filter(|half| !half.is_empty()));
+    while let Some(units) = waiting.pop() {
+        let lines = &input[bounds[units.start]..bounds[units.end]];
+        let mut result = program.run(lines).await?;
+        if result.is_err() && units.len() == 1 {
+            result = program.run(lines).await?;
+        }
+        match result {
+            Ok(output) => {
+                has_succeeded = true;
+                outcome.output.extend(output);
+            }
+            Err(_) if units.len() > 1 => {
+                let middle = units.start.midpoint(units.end);
+                waiting.extend([middle..units.end, units.start..middle]);
+            }
+            Err(Failure { exit_code, error }) => {
+                let limit = if has_succeeded { DEAD_LETTERS_MAX } else { FAILURES_IN_A_ROW_MAX };
+                ensure!(
+                    outcome.dead.len() < limit,
+                    "{command} fails for over {limit} records: {error}"
+                );
+                let line = lines.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                let record = if role == Role::Map { line } else { key_of(line) };
+                let (record, error) = (short(&String::from_utf8_lossy(record)), short(&error));
+                outcome.dead.push(DeadLetter { command: short(command), record, exit_code, error });
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+fn short(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}
+
+/// Returns the position at which each unit begins, and the end of the input.
+fn bounds(role: Role, input: &[u8]) -> Vec<usize> {
+    let (mut bounds, mut at, mut last_key) = (Vec::new(), 0, None);
+    for line in input.split_inclusive(|byte| *byte == b'\n') {
+        let key = Some(key_of(line.strip_suffix(b"\n").unwrap_or(line)));
+        if role == Role::Map || key != last_key {
+            bounds.push(at);
+        }
+        (at, last_key) = (at + line.len(), key);
+    }
+    bounds.push(at);
+    bounds
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::programs::Programs;
+
+    /// Returns a folder with the shell script `program`. A child process writes it. If this process had the file open
+    /// while another test forks, the script could not be started.
+    fn folder_with(script: &str) -> (tempfile::TempDir, Programs) {
+        let folder = tempfile::tempdir().expect("a folder");
+        let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;
+        let mut shell = std::process::Command::new("sh");
+        assert!(
+            shell.args(["-c", write, script]).current_dir(&folder).status().expect("sh").success()
+        );
+        let programs = Programs(Some(folder.path().into()));
+        (folder, programs)
+    }
+
+    async fn outcome(script: &str, role: Role, input: &str) -> Result<Outcome> {
+        let (_folder, programs) = folder_with(script);
+        process(&programs.find("program", Duration::from_secs(60))?, role, input.as_bytes()).await
+    }
+
+    const PICKY: &str = r#"awk '/bad/ { print "first" > "/dev/stderr"; print "no " $0 > "/dev/stderr"; exit 3 } 1'"#;
+
+    #[tokio::test]
+    async fn only_the_bad_lines_are_lost_and_no_line_is_written_twice() {
+        let outcome =
+            outcome(PICKY, Role::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n").await.expect("it runs");
+        assert_eq!(String::from_utf8_lossy(&outcome.output), "a\nb\nc\nd\ne\n");
+        let dead: Vec<_> =
+            outcome.dead.iter().map(|it| (&*it.record, it.exit_code, &*it.error)).collect();
+        assert_eq!(dead, [("bad 1", Some(3), "no bad 1"), ("bad 2", Some(3), "no bad 2")]);
+    }
+
+    #[tokio::test]
+    async fn the_lines_of_a_key_stay_together() {
+        let outcome = outcome(PICKY, Role::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
+            .await
+            .expect("it runs");
+        assert_eq!(String::from_utf8_lossy(&outcome.output), "a\t1\nc\t1\n");
+        assert_eq!(outcome.dead.iter().map(|it| &*it.record).collect::<Vec<_>>(), ["b"]);
+    }
+
+    #[tokio::test]
+    async fn a_broken_program_fails_the_job() {
+        let error = outcome("echo oops >&2; exit 1", Role::Map, "a\n").await.expect_err("broken");
+        assert!(error.to_string().ends_with("fails even without input: oops"), "{error}");
+        let error = outcome(PICKY, Role::Map, &"bad\n".repeat(1000)).await.expect_err("broken");
+        assert!(error.to_string().contains("fails for over 20 records"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_process_that_hangs_is_ended() {
+        let (_folder, programs) = folder_with("sleep 600");
+        let program = programs.find("program", Duration::from_millis(10));
+        let failure =
+            program.expect("found").run(b"").await.expect("it starts").expect_err("ended");
+        assert_eq!((failure.exit_code, &*failure.error), (None, "not finished after 10ms"));
+    }
+
+    #[test]
+    fn only_programs_of_the_folder_are_run() {
+        let find = |folder: Option<&str>, command| {
+            Programs(folder.map(Into::into)).find(command, Duration::ZERO)
+        };
+        assert!(find(Some("/bin"), "./sh").is_ok());
+        for command in ["/bin/sh", "../bin/sh", "..", "", "sh -c id"] {
+            assert!(find(Some("/bin"), command).is_err(), "{command}");
+        }
+        assert!(find(None, "sh").is_err());
+    }
+}

@@ -1,0 +1,180 @@
+//! Map-reduce with programs in any language.
+//!
+//! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does. The
+//! engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`] finds the
+//! lines for which it fails. Dead letters travel with the lines, so a task that is repeated does not report them twice.
+
+mod halving;
+mod operator;
+mod process;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::jobs::{DeadLetter, Target};
+use anyhow::{Context, Result, ensure};
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
+use datafusion::datasource::listing::ListingTableUrl;
+use datafusion::datasource::memory::MemorySourceConfig;
+use datafusion::physical_expr::PhysicalSortExpr;
+use datafusion::physical_expr::expressions::col;
+use datafusion::physical_plan::repartition::RepartitionExec;
+use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::{ExecutionPlan, Partitioning};
+use futures::TryStreamExt;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::{Engine, Input, Place, Session, catalog};
+use crate::failure::TEMPORARY;
+use crate::log::{LOG_URL, Shape};
+pub use operator::Codec;
+use operator::{ProgramExec, Step};
+pub use process::Programs;
+
+/// The maximum number of dead letters of a run. With more, the program or the input is probably the wrong one.
+const DEAD_LETTERS_MAX: usize = 1_000;
+
+/// What a program does in a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// It reads the records.
+    Map,
+    /// It reads the sorted output of `map`.
+    Reduce,
+}
+
+/// What a task reports besides its lines.
+#[derive(Debug, Serialize, Deserialize)]
+enum Note {
+    Dead(DeadLetter),
+    Retried,
+}
+
+/// The programs of a job.
+pub struct Pipeline<'a> {
+    /// A pattern of topics, or the location of files.
+    pub from: &'a str,
+    /// The command of `map`.
+    pub map: &'a str,
+    /// The command of `reduce`.
+    pub reduce: Option<&'a str>,
+    /// How long one process may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The result of the programs.
+#[derive(Debug, Default)]
+pub struct Lines {
+    /// The lines, without their line breaks. They are sorted if the job has `reduce`.
+    pub lines: Vec<Vec<u8>>,
+    /// The dead letters.
+    pub dead: Vec<DeadLetter>,
+    /// How often a program was started again after a failure.
+    pub retries: u64,
+}
+
+/// Returns the part of a line before its first tab.
+fn key_of(line: &[u8]) -> &[u8] {
+    memchr::memchr(b'\t', line).map_or(line, |tab| &line[..tab])
+}
+
+impl Pipeline<'_> {
+    /// Runs the programs. It is an error if they write more than `bytes_max`.
+    pub async fn run(&self, engine: &Engine, input: &Input<'_>, bytes_max: usize) -> Result<Lines> {
+        let place = engine.best_place().await;
+        if matches!(place, Place::Here) {
+            let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
+            ensure!(
+                !is_for_workers,
+                "waiting for a worker, because the server has no --programs ({TEMPORARY})"
+            );
+            for command in self.reduce.into_iter().chain([self.map]) {
+                engine.programs.find(command, Duration::ZERO)?;
+            }
+        }
+        let session = engine.session(input, place)?;
+        let plan = self.plan(&session, &engine.programs).await?;
+        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), place).await?;
+        let (mut all, mut bytes) = (Lines::default(), 0);
+        while let Some(batch) = rows.try_next().await? {
+            for line in batch.column(1).as_binary::<i32>().iter().flatten() {
+                bytes += line.len() + 1;
+                all.lines.push(line.to_vec());
+            }
+            ensure!(bytes <= bytes_max, "the programs have written over {} MiB", bytes_max >> 20);
+            for note in batch.column(2).as_string::<i32>().iter().flatten() {
+                match serde_json::from_str(note)? {
+                    Note::Dead(letter) => all.dead.push(letter),
+                    Note::Retried => all.retries += 1,
+                }
+            }
+        }
+        if let Some(DeadLetter { command, error, .. }) = all.dead.get(DEAD_LETTERS_MAX) {
+            anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
+        }
+        if self.reduce.is_some() {
+            all.lines.sort_unstable();
+        }
+        Ok(all)
+    }
+
+    async fn plan(&self, session: &Session, programs: &Programs) -> Result<Arc<dyn ExecutionPlan>> {
+        let tasks = session.context.copied_config().target_partitions();
+        let step = |role, command: &str| Step {
+            role,
+            command: command.into(),
+            timeout_ms: self.timeout_ms,
+        };
+        let batch = |urls: Vec<String>| {
+            let urls: ArrayRef = Arc::new(StringArray::from(urls));
+            Ok(vec![RecordBatch::try_from_iter([("url", urls)])?])
+        };
+        let urls =
+            self.urls(session, tasks).await?.into_iter().map(batch).collect::<Result<Vec<_>>>()?;
+        let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
+        let mapped = ProgramExec::over(urls, step(Role::Map, self.map), programs.clone());
+        let Some(reduce) = self.reduce else { return Ok(mapped) };
+        let (key, line) = (col("key", &mapped.schema())?, col("line", &mapped.schema())?);
+        let by_key =
+            RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
+        let order = [key, line].map(PhysicalSortExpr::new_default).into();
+        let sorted = SortExec::new(order, Arc::new(by_key)).with_preserve_partitioning(true);
+        Ok(ProgramExec::over(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
+    }
+
+    /// Returns the URLs of the input of each task. There is at least one task.
+    async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
+        match Target::of(self.from) {
+            Target::Topic(topics) => {
+                let pattern = catalog::pattern_of(&topics).context("from")?;
+                let offsets = (0..).zip(session.snapshot.offsets(true).await?);
+                let ranges: Vec<_> =
+                    offsets.map(|(id, offsets)| (pattern.clone(), id, offsets)).collect();
+                let dealt = session.snapshot.deal(Shape::Plain, &ranges, tasks).into_iter();
+                let url = |piece: crate::log::Piece| format!("{LOG_URL}/{}", piece.path());
+                Ok(dealt.map(|pieces| pieces.into_iter().map(url).collect()).collect())
+            }
+            _ => {
+                let (state, location) = (session.context.state(), session.locate(self.from)?);
+                let folder = ListingTableUrl::parse(&location)?;
+                let store = state.runtime_env().object_store(&folder)?;
+                let files: Vec<_> =
+                    folder.list_all_files(&state, &*store, "").await?.try_collect().await?;
+                ensure!(!files.is_empty(), "{location} has no files");
+                let mut dealt = vec![Vec::new(); tasks.min(files.len())];
+                for (task, file) in (0..dealt.len()).cycle().zip(files) {
+                    let mut url = url::Url::parse(folder.object_store().as_str())?;
+                    // A name may contain a backslash or a percent sign, which mean something else in a URL.
+                    url.path_segments_mut()
+                        .ok()
+                        .context("the URL has no path")?
+                        .clear()
+                        .extend(file.location.as_ref().split('/'));
+                    dealt[task].push(url.into());
+                }
+                Ok(dealt)
+            }
+        }
+    }
+}

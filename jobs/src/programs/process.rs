@@ -1,0 +1,132 @@
+//! Runs one process of a user's program: lines in, lines out, and an exit code.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::process::Command;
+
+/// The maximum output of one process, in bytes. It is kept in memory until the process has succeeded.
+const OUTPUT_BYTES_MAX: u64 = 1 << 30;
+
+/// The number of bytes that are kept of the end of standard error.
+const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// The folder whose programs jobs may run, if there is one. Its path is absolute.
+#[derive(Debug, Clone)]
+pub struct Programs(pub Option<PathBuf>);
+
+/// A program.
+#[derive(Debug)]
+pub struct Program {
+    /// The name as the job has it.
+    pub command: String,
+    file: PathBuf,
+    timeout: Duration,
+}
+
+/// How a process has failed.
+#[derive(Debug)]
+pub struct Failure {
+    /// The exit code, unless a signal or the timeout ended the process.
+    pub exit_code: Option<i32>,
+    /// The last line of standard error, or how the process ended.
+    pub error: String,
+}
+
+impl Programs {
+    /// Returns the program with this name.
+    ///
+    /// A job cannot give arguments. They would reach the interpreter of a script, and `awk -f FILE` runs any file.
+    pub fn find(&self, command: &str, timeout: Duration) -> Result<Program> {
+        let name = command.strip_prefix("./").unwrap_or(command);
+        let folder = self
+            .0
+            .as_ref()
+            .context("this jobs server or worker runs no programs: start it with --programs DIR")?;
+        let file = folder.join(name);
+        ensure!(
+            !name.contains('/') && file.is_file(),
+            "'{name}' is not a file in {}: map and reduce name a program in that folder, without \
+             arguments. A script needs a first line such as #!/usr/bin/env python3",
+            folder.display()
+        );
+        Ok(Program { command: command.to_owned(), file, timeout })
+    }
+}
+
+impl Program {
+    /// Runs a process, and returns its output if it succeeds. The outer error says that the program cannot be used.
+    pub async fn run(&self, input: &[u8]) -> Result<Result<Vec<u8>, Failure>> {
+        let mut command = Command::new(&self.file);
+        command.current_dir(self.file.parent().unwrap_or(&self.file));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        for secret in ["AKLIGHT_KEY", "AKLIGHT_KEY_FILE", "AKLIGHT_CLUSTER_SECRET_FILE"] {
+            command.env_remove(secret);
+        }
+        let mut child = command.process_group(0).spawn().with_context(|| {
+            format!("{} cannot be started; it must be executable", self.file.display())
+        })?;
+        let mut group = Group(child.id());
+        let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+        let ((mut stdin, stdout), stderr) = pipes.context("the process has no pipes")?;
+        let talk = async {
+            // A program need not read all of its input, so an error here is not a failure.
+            let feed = async move { stdin.write_all(input).await.or(Ok(())) };
+            let ((), output, error) =
+                tokio::try_join!(feed, self.output(stdout), last_line(stderr))?;
+            anyhow::Ok((child.wait().await?, output, error))
+        };
+        let Ok(ended) = tokio::time::timeout(self.timeout, talk).await else {
+            let error = format!("not finished after {}", humantime::format_duration(self.timeout));
+            return Ok(Err(Failure { exit_code: None, error }));
+        };
+        let (status, output, error) = ended?;
+        // The number of a process that was waited for may be given to another one.
+        group.0 = None;
+        let error = status.signal().map_or(error, |signal| format!("killed by signal {signal}"));
+        Ok(if status.success() {
+            Ok(output)
+        } else {
+            Err(Failure { exit_code: status.code(), error })
+        })
+    }
+
+    async fn output(&self, stdout: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
+        let mut output = Vec::new();
+        let read = stdout.take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
+        ensure!(
+            (read as u64) < OUTPUT_BYTES_MAX,
+            "one process of {} has written 1 GiB",
+            self.command
+        );
+        if output.last().is_some_and(|last| *last != b'\n') {
+            output.push(b'\n');
+        }
+        Ok(output)
+    }
+}
+
+async fn last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
+    let mut end = Vec::with_capacity(2 * ERROR_BYTES_MAX);
+    while stderr.read_buf(&mut end).await? > 0 {
+        end.drain(..end.len().saturating_sub(ERROR_BYTES_MAX));
+    }
+    Ok(String::from_utf8_lossy(&end).trim_end().lines().last().unwrap_or_default().to_owned())
+}
+
+/// Kills a process and its children when it is dropped: after a timeout, or when the job is stopped.
+struct Group(Option<u32>);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        if let Some(leader) = self.0.and_then(|id| i32::try_from(id).ok()) {
+            let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! How far a run is. In one process a task is a piece of the log. On workers it is a task of a stage.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use aklight_common::jobs::Stage;
+use parking_lot::Mutex;
+
+/// The progress of a run, which its parts update.
+#[derive(Debug, Default)]
+pub struct Progress {
+    pieces: AtomicU64,
+    pieces_read: AtomicU64,
+    /// The stages on workers, and the number of their tasks that have failed.
+    on_workers: Mutex<Option<(Vec<Stage>, u64)>>,
+}
+
+impl Progress {
+    /// Notes that more pieces will be read.
+    pub fn add_pieces(&self, count: usize) {
+        self.pieces.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    /// Notes that a piece was read.
+    pub fn finish_piece(&self) {
+        self.pieces_read.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Notes the state of the run on workers.
+    pub fn set_stages(&self, stages: Vec<Stage>, failed_tasks: u64) {
+        *self.on_workers.lock() = Some((stages, failed_tasks));
+    }
+
+    /// Returns the stages, and the number of tasks that have failed.
+    pub fn stages(&self) -> (Vec<Stage>, u64) {
+        self.on_workers.lock().clone().unwrap_or_else(|| {
+            let tasks = self.pieces.load(Ordering::Relaxed).max(1);
+            (vec![Stage { tasks, done: self.pieces_read.load(Ordering::Relaxed).min(tasks) }], 0)
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! Computes the output of one run, as the bytes that its target gets.
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+
+use aklight_common::jobs::{Commit, DeadLetter, Job, Target, Work};
+use anyhow::{Context, Result, ensure};
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::ipc::{reader::StreamReader, writer::StreamWriter};
+use futures::StreamExt;
+
+use crate::engine::{Engine, Input, Place, Query};
+use crate::output;
+use crate::programs::Pipeline;
+
+/// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
+const OUTPUT_BYTES_MAX: usize = 256 << 20;
+
+/// The output of a run.
+#[derive(Default)]
+pub struct Output {
+    /// What the target gets.
+    pub bytes: Vec<u8>,
+    /// The number of rows in that.
+    pub rows: u64,
+    /// What a later run needs. [`Commit::kept`] describes it.
+    pub kept: Vec<u8>,
+    /// The dead letters.
+    pub dead: Vec<DeadLetter>,
+    /// How often a program was started again.
+    pub retries: u64,
+}
+
+/// Computes a run. `earlier` is the previous commit, or the one that the run repeats.
+pub async fn compute(
+    engine: &Engine,
+    job: &Job,
+    input: &Input<'_>,
+    earlier: Earlier<'_>,
+) -> Result<Output> {
+    let kept = async |commit: Option<&Commit>| {
+        engine.journal.staged(commit.map_or(&[], |it| &it.kept)).await
+    };
+    match &job.work {
+        Work::Sql { sql, from, last, verify } => {
+            let last = match last {
+                Some(columns) => {
+                    let schema = engine.session(input, Place::Here)?.schema_of(columns).await?;
+                    Some((schema, rows_in(&kept(earlier.previous).await?)?))
+                }
+                None => None,
+            };
+            query(engine, job, input, &Query { sql, from: from.as_deref(), last, verify: *verify })
+                .await
+        }
+        Work::Programs { from, map, reduce, timeout_ms } => {
+            let pipeline =
+                Pipeline { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
+            let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
+            // A topic keeps the lines of the run that is repeated, so it gets only the others.
+            let published =
+                kept(earlier.repeated.filter(|_| matches!(job.into, Target::Topic(_)))).await?;
+            let lines = without(&result.lines, &output::records(&published, false));
+            let needs_lines = !result.dead.is_empty() && matches!(job.into, Target::Topic(_));
+            let kept = if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
+            let (dead, retries) = (result.dead, result.retries);
+            Ok(Output { bytes: joined(&lines), rows: lines.len() as u64, kept, dead, retries })
+        }
+    }
+}
+
+/// The commits on which a run builds.
+#[derive(Clone, Copy)]
+pub struct Earlier<'a> {
+    /// The last commit of the job.
+    pub previous: Option<&'a Commit>,
+    /// The commit whose run is repeated because of its dead letters.
+    pub repeated: Option<&'a Commit>,
+}
+
+async fn query(engine: &Engine, job: &Job, input: &Input<'_>, query: &Query<'_>) -> Result<Output> {
+    let rows = engine.query(input, query).await?;
+    let (schema, mut bytes) = (rows.schema(), Limited::default());
+    let mut last = match &query.last {
+        Some((schema, _)) => Some((StreamWriter::try_new(Limited::default(), schema)?, schema)),
+        None => None,
+    };
+    let rows = rows.map(|batch| {
+        let batch = batch?;
+        if let Some((writer, schema)) = &mut last {
+            writer.write(&as_last(&batch, schema)?)?;
+        }
+        Ok(batch)
+    });
+    let has_header = !matches!(job.into, Target::Topic(_));
+    let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
+    let kept = last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
+    Ok(Output { bytes: bytes.0, rows, kept: kept.0, ..Output::default() })
+}
+
+/// Converts rows of a result to the columns of the table `last`.
+fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
+    let (has, needs) = (batch.num_columns(), schema.fields().len());
+    ensure!(has == needs, "the query has {has} columns, but last has {needs}");
+    let exactly = CastOptions { safe: false, ..CastOptions::default() };
+    let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
+        let converted = cast_with_options(column, field.data_type(), &exactly);
+        converted
+            .with_context(|| format!("the result does not fit the column {} of last", field.name()))
+    });
+    Ok(RecordBatch::try_new(schema.clone(), columns.collect::<Result<_>>()?)?)
+}
+
+fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
+    if bytes.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(StreamReader::try_new(bytes, None)?.collect::<Result<_, _>>()?)
+}
+
+/// Returns the lines that are left when each of `known` has cancelled one equal line.
+fn without<'a>(lines: &'a [Vec<u8>], known: &[&[u8]]) -> Vec<&'a [u8]> {
+    let mut counts = HashMap::<&[u8], usize>::new();
+    known.iter().for_each(|line| *counts.entry(line).or_default() += 1);
+    let is_new = |line: &&[u8]| match counts.get_mut(*line) {
+        Some(count @ 1..) => {
+            *count -= 1;
+            false
+        }
+        _ => true,
+    };
+    lines.iter().map(Vec::as_slice).filter(is_new).collect()
+}
+
+fn joined(lines: &[&[u8]]) -> Vec<u8> {
+    lines.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat()
+}
+
+/// A buffer that takes at most [`OUTPUT_BYTES_MAX`].
+#[derive(Default)]
+struct Limited(Vec<u8>);
+
+impl Write for Limited {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // The writer of CSV panics if a flush fails, so only the write that crosses the limit reports it.
+        let was_within = self.0.len() <= OUTPUT_BYTES_MAX;
+        self.0.extend_from_slice(bytes);
+        if was_within && self.0.len() > OUTPUT_BYTES_MAX {
+            let text = format!(
+                "the result has over {} MiB: use COPY (…) TO a file, or `aklight sql --local`",
+                OUTPUT_BYTES_MAX >> 20
+            );
+            return Err(io::Error::other(text));
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

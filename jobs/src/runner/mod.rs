@@ -1,0 +1,329 @@
+//! Runs one job, so that its output reaches the target exactly once.
+//!
+//! A run has four steps. Its input is *frozen* as offsets. Its output is computed and *staged* in the log. A *commit*
+//! names the staged output, and PRODUCE_ONCE keeps only the first commit of each run. The output of that commit is then
+//! *published*: to a topic with PRODUCE_ONCE, where each row has its number as the sequence, or to a file, which is replaced.
+//!
+//! | the process dies | the next one |
+//! |---|---|
+//! | before the commit | computes the run again |
+//! | after it | publishes the same staged rows under the same sequences |
+//!
+//! Two processes may run a job at the same time. Both then continue from the commit that has won.
+
+mod compute;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use aklight_common::client::Backoff;
+use aklight_common::jobs::{
+    Commit, Format, Job, JournalError, State, Status, Target, Work, unsettled,
+};
+use aklight_common::limits::LINE_BYTES_MAX;
+use anyhow::{Result, anyhow, ensure};
+use datafusion::datasource::listing::ListingTableUrl;
+use futures::FutureExt;
+use object_store::ObjectStoreExt;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::engine::{self, Engine, Input};
+use crate::log::Window;
+use crate::progress::Progress;
+use crate::{failure, output};
+use compute::{Earlier, compute};
+
+/// The pauses before a run is repeated after a temporary failure.
+const PAUSES: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
+
+/// The number of temporary failures in a row after which a job fails, unless it is continuous. Their pauses add up to
+/// two minutes.
+const FAILURES_MAX: u32 = 30;
+
+/// The time between two checks whether the progress must be written.
+const REPORT: Duration = Duration::from_millis(250);
+
+/// The maximum size of a row for a topic, in bytes. Escapes may double it.
+const ROW_BYTES_MAX: usize = LINE_BYTES_MAX / 2 - 1_024;
+
+/// The maximum length of the error in a status, in characters.
+const ERROR_CHARS_MAX: usize = 4_000;
+
+/// One job in one process.
+pub struct Runner {
+    engine: Engine,
+    job: Job,
+    status: Mutex<Status>,
+    has_ended: AtomicBool,
+}
+
+impl Runner {
+    /// Creates the runner of a job that has reached `status`.
+    pub fn new(engine: Engine, status: Status) -> Self {
+        Self { engine, job: status.job.clone(), status: status.into(), has_ended: false.into() }
+    }
+
+    /// Returns the present status.
+    pub fn status(&self) -> Status {
+        self.status.lock().clone()
+    }
+
+    /// Whether the job has ended, and the log says so.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// Runs the job until it ends, and records how it has ended. The error says that this could not be recorded.
+    pub async fn run(&self) -> Result<()> {
+        let mut failures = 0;
+        while self.status().state == State::Running {
+            let runs = self.status().runs;
+            // A client would wait for ever for a job whose task has panicked.
+            let worked = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
+            let worked = worked
+                .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
+            let error = worked.err().map(|error| failure::text(&error));
+            failures = if self.status().runs > runs { 1 } else { failures + 1 };
+            let is_repeated = error.as_deref().is_some_and(failure::is_temporary)
+                && (failures < FAILURES_MAX || self.job.every_ms.is_some());
+            self.change(|status| {
+                status.state = match &error {
+                    None => State::Done,
+                    Some(_) if is_repeated => State::Running,
+                    Some(_) => State::Failed,
+                };
+                status.retries += u64::from(is_repeated);
+                status.is_retrying &= is_repeated;
+                status.error = error.as_ref().map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
+            });
+            if is_repeated {
+                tracing::warn!(job = self.job.id, error, "repeating a run");
+                sleep(PAUSES.ceiling(failures - 1)).await;
+            }
+        }
+        let Status { state, error, .. } = self.status();
+        if self.job.name.is_some() {
+            tracing::info!(job = self.job.id, state = state.as_str(), error, "a job has ended");
+        }
+        let reported = loop {
+            match self.report().await {
+                Err(error) if failure::is_temporary(&failure::text(&error)) => {
+                    sleep(PAUSES.max).await
+                }
+                reported => break reported,
+            }
+        };
+        self.has_ended.store(true, Ordering::Relaxed);
+        reported
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Status)) {
+        change(&mut self.status.lock());
+    }
+
+    async fn report(&self) -> Result<()> {
+        let journal = &self.engine.journal;
+        let ts = journal.pool.time_ms().await?;
+        journal.write(&self.job.status_topic(), &Status { ts, ..self.status() }).await?;
+        Ok(())
+    }
+
+    /// Continues the job from its last commit. Returns when a job that runs once is published.
+    async fn work(&self) -> Result<()> {
+        let (journal, status) = (&self.engine.journal, self.status());
+        // Queries share their topic. A query that has a commit finds it when it proposes its own.
+        let mut last =
+            if self.job.name.is_some() { journal.last_commit(&self.job).await? } else { None };
+        if self.job.name.is_some() || status.error.is_some() {
+            self.report().await?;
+        }
+        match &last {
+            Some(commit) if commit.run > status.runs => self.publish(commit).await?,
+            None if status.runs > 0 && self.job.name.is_some() => {
+                return Err(JournalError::Gone(self.job.commit_topic()).into());
+            }
+            _ => {}
+        }
+        if status.is_retrying {
+            last = self.repeat_dead(last).await?;
+        }
+        // A client that has just given an order waits for an answer, so the first run does not wait for its time.
+        let mut is_ordered =
+            status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
+        loop {
+            match (&last, self.job.every_ms) {
+                (Some(_), None) => return Ok(()),
+                (Some(last), Some(every_ms)) if !is_ordered => {
+                    let passed_ms = journal.pool.time_ms().await?.saturating_sub(last.ts);
+                    sleep(Duration::from_millis(every_ms.saturating_sub(passed_ms))).await;
+                }
+                _ => is_ordered = false,
+            }
+            last = Some(self.run_once(Earlier { previous: last.as_ref(), repeated: None }).await?);
+            self.change(|status| status.is_retrying = false);
+            if self.job.every_ms.is_some() {
+                self.report().await?;
+            }
+        }
+    }
+
+    /// Repeats the runs that have dead letters. Returns the last commit of the job.
+    async fn repeat_dead(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
+        let journal = &self.engine.journal;
+        for repeated in unsettled(journal.commits(&self.job).await?) {
+            let starts = self.starts().await?;
+            if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
+                // Without all of its input, a run would replace its answer by a smaller one.
+                ensure!(
+                    self.job.every_ms.is_some(),
+                    "retention has deleted records that the job has read: run it again"
+                );
+                continue;
+            }
+            last = Some(
+                self.run_once(Earlier { previous: last.as_ref(), repeated: Some(&repeated) })
+                    .await?,
+            );
+        }
+        Ok(last)
+    }
+
+    /// Returns the first offset that is kept in each partition.
+    async fn starts(&self) -> Result<Vec<u64>> {
+        Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
+    }
+
+    /// Computes, commits and publishes one run. Returns the commit that counts for it.
+    async fn run_once(&self, earlier: Earlier<'_>) -> Result<Commit> {
+        let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
+        match &self.job.into {
+            Target::File(location) => drop(self.engine.files.locate(&self.job.dir, location)?),
+            Target::Topic(topic) => {
+                ensure!(!topic.starts_with("jobs/"), "the topics below jobs/ are reserved")
+            }
+            Target::Client => {}
+        }
+        let (ts, window) = (journal.pool.time_ms().await?, self.window(earlier).await?);
+        let reads_topics = matches!(&self.job.work, Work::Programs { from, .. } if matches!(Target::of(from), Target::Topic(_)));
+        let from = if reads_topics && window.from.is_empty() {
+            self.starts().await?
+        } else {
+            window.from.clone()
+        };
+        let input = Input { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
+        let output = tokio::select! {
+            output = compute(&self.engine, &self.job, &input, earlier) => output?,
+            failed = self.report_progress(&progress) => return Err(failed),
+        };
+        let (mut stages, failed_tasks) = progress.stages();
+        stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
+        self.change(|it| {
+            (it.stages, it.retries) = (stages, it.retries + failed_tasks + output.retries)
+        });
+        if matches!(self.job.into, Target::Topic(_)) {
+            let longest =
+                self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
+            ensure!(
+                longest <= ROW_BYTES_MAX,
+                "a row has {longest} bytes, and a record at most {ROW_BYTES_MAX}"
+            );
+        }
+        let to = input.window.to;
+        let previous = earlier.previous.cloned().unwrap_or_default();
+        let settled = earlier.repeated.map_or(0, |it| it.dead.len() as u64);
+        let commit = Commit {
+            run: previous.run + 1,
+            ts,
+            next: if earlier.repeated.is_some() { previous.next } else { to.clone() },
+            from,
+            to,
+            repeats: earlier.repeated.map(|it| it.run),
+            output: journal.stage(&output.bytes).await?,
+            kept: journal.stage(&output.kept).await?,
+            rows: output.rows,
+            rows_before: previous.rows_before + previous.rows,
+            dead_total: previous.dead_total.saturating_sub(settled) + output.dead.len() as u64,
+            dead: output.dead,
+        };
+        let winner = journal.commit(&self.job, &commit).await?;
+        self.publish(&winner).await?;
+        Ok(winner)
+    }
+
+    /// Freezes the input of a run.
+    async fn window(&self, earlier: Earlier<'_>) -> Result<Window> {
+        let journal = &self.engine.journal;
+        let mut window = match earlier {
+            Earlier { repeated: Some(it), .. } => {
+                return Ok(Window { from: it.from.clone(), to: it.to.clone() });
+            }
+            Earlier { previous: Some(it), .. } => {
+                Window { from: it.next.clone(), to: journal.ends().await? }
+            }
+            Earlier { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
+        };
+        // The user has been told that retention has deleted new records, and wants to go on.
+        if self.status().is_retrying {
+            let starts = self.starts().await?;
+            for (from, start) in window.from.iter_mut().zip(starts) {
+                *from = start.max(*from);
+            }
+        }
+        Ok(window)
+    }
+
+    /// Writes the status whenever the progress has changed. Returns only after an error.
+    async fn report_progress(&self, progress: &Progress) -> anyhow::Error {
+        let mut reported = Vec::new();
+        loop {
+            sleep(REPORT).await;
+            let (stages, _) = progress.stages();
+            if stages != reported {
+                self.change(|status| status.stages.clone_from(&stages));
+                reported = stages;
+                if let Err(error) = self.report().await {
+                    return error;
+                }
+            }
+        }
+    }
+
+    fn records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
+        let is_csv = matches!(self.job.work, Work::Sql { .. }) && self.job.format == Format::Csv;
+        output::records(bytes, is_csv)
+    }
+
+    /// Copies the output of a commit to the target. This may be repeated.
+    async fn publish(&self, commit: &Commit) -> Result<()> {
+        let journal = &self.engine.journal;
+        match &self.job.into {
+            Target::Client => self.change(|status| status.output.clone_from(&commit.output)),
+            Target::Topic(topic) => {
+                let bytes = journal.staged(&commit.output).await?;
+                // One key keeps the rows in order. In a queue it would let only one worker at a time have them.
+                let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
+                let (producer, first) =
+                    (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
+                let place = (topic.as_str(), key.unwrap_or_default().as_bytes());
+                journal.pool.produce_once(&producer, first, place, &self.records(&bytes)).await?;
+            }
+            Target::File(location) => {
+                let url =
+                    ListingTableUrl::parse(self.engine.files.locate(&self.job.dir, location)?)?;
+                ensure!(!url.is_collection(), "into must name a file, and {location} is a folder");
+                let store = engine::runtime(journal.pool.clone(), Arc::default())
+                    .build()?
+                    .object_store(&url)?;
+                store.put(url.prefix(), journal.staged(&commit.output).await?.into()).await?;
+            }
+        }
+        self.change(|status| {
+            (status.runs, status.rows) = (commit.run, commit.rows_before + commit.rows);
+            (status.answer_ts, status.dead, status.error) =
+                (Some(commit.ts), commit.dead_total, None);
+        });
+        Ok(())
+    }
+}

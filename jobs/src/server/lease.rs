@@ -1,0 +1,107 @@
+//! Decides which of several servers is active.
+//!
+//! The newest record of `jobs/server` names the active server, which renews it. Another server takes over when the record
+//! has not changed for as long as it says. Two servers may be active for a moment, and the one that wrote first then
+//! steps back. That is only wasted work: commits, and not the lease, keep a job from being published twice.
+
+use std::time::Duration;
+
+use aklight_common::jobs::{Journal, Lease, Position, SERVER};
+use anyhow::Result;
+use tokio::time::{Instant, sleep};
+
+use super::Activity;
+
+/// The time between two looks of a waiting server, and between two checks of the active one for work.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// The time between two renewals while jobs run, and while none does. Each renewal is a write to the brokers' disks.
+const RENEW_BUSY: Duration = Duration::from_millis(400);
+const RENEW_IDLE: Duration = Duration::from_secs(2);
+
+/// How much longer than the time between two renewals a lease lasts.
+const MARGIN: Duration = Duration::from_millis(1_000);
+
+/// One server's view of the lease.
+pub struct Keeper {
+    /// The brokers.
+    pub journal: Journal,
+    /// The name of the server.
+    pub name: String,
+    /// Identifies the server's process.
+    pub instance: String,
+    /// What the server reports in the lease.
+    pub activity: Activity,
+}
+
+impl Keeper {
+    /// Waits until the lease is free, and takes it. Returns the position of the new record, and whether the previous
+    /// server had workers. A process that `is_new` takes the lease of a server with its own name at once, because it is
+    /// probably that server after a restart.
+    pub async fn acquire(&self, is_new: bool) -> Result<(Position, bool)> {
+        let (mut seen, mut since) = (None, Instant::now());
+        let had_workers = loop {
+            let asked = Instant::now();
+            let Some((offset, lease)) = self.journal.newest::<Lease>(SERVER).await?.pop() else {
+                break false;
+            };
+            // While the brokers are slow to answer, the active server cannot renew its lease either.
+            if seen != Some(offset) || asked.elapsed() > MARGIN / 2 {
+                (seen, since) = (Some(offset), Instant::now());
+            }
+            let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
+            let is_over = since.elapsed() >= Duration::from_millis(lease.valid_ms);
+            if is_own || is_over || !lease.is_live(self.journal.pool.time_ms().await?) {
+                break !lease.workers.is_empty();
+            }
+            sleep(LOOK).await;
+        };
+        Ok((self.write(RENEW_IDLE + MARGIN).await?, had_workers))
+    }
+
+    /// Renews the lease until another server has taken it. Returns that server's name.
+    pub async fn hold(&self) -> Result<String> {
+        loop {
+            let written = Instant::now();
+            let pause = || if self.activity.is_busy() { RENEW_BUSY } else { RENEW_IDLE };
+            if let Some(other) = self.successor().await? {
+                return Ok(other);
+            }
+            let promised = pause();
+            self.write(promised + MARGIN).await?;
+            while written.elapsed() < pause().min(promised) {
+                sleep(LOOK).await;
+            }
+        }
+    }
+
+    /// Frees the lease, so that another server takes over at once.
+    pub async fn release(&self) -> Result<()> {
+        if self.successor().await?.is_none() {
+            self.write(Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    async fn successor(&self) -> Result<Option<String>> {
+        let newest = self.journal.newest::<Lease>(SERVER).await?.pop();
+        Ok(newest.filter(|(_, it)| it.instance != self.instance).map(|(_, lease)| lease.server))
+    }
+
+    async fn write(&self, valid: Duration) -> Result<Position> {
+        let scheduler = self.activity.scheduler.as_deref();
+        let lease = Lease {
+            ts: self.journal.pool.time_ms().await?,
+            valid_ms: valid.as_millis() as u64,
+            server: self.name.clone(),
+            instance: self.instance.clone(),
+            scheduler: scheduler.map(|scheduler| scheduler.address.clone()),
+            queries: self.activity.queries(),
+            workers: match scheduler {
+                Some(scheduler) => scheduler.workers().await,
+                None => Vec::new(),
+            },
+        };
+        Ok(self.journal.write(SERVER, &lease).await?)
+    }
+}

@@ -1,0 +1,149 @@
+//! Carries out the orders of clients, while this server is the active one.
+//!
+//! The status of a job says which order was the last for it. So a server that takes over reads the statuses, applies the
+//! later orders to them, and runs what is left running.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::jobs::{Action, Job, ORDERS, Order, Position, STATUS, State, Status};
+use anyhow::Result;
+use datafusion::common::runtime::SpawnedTask;
+
+use super::Activity;
+use crate::engine::Engine;
+use crate::runner::Runner;
+
+/// How far back a server that takes over looks for orders and queries, in milliseconds.
+const RECENT_MS: u64 = 24 * 3_600_000;
+
+/// How long a server that takes over waits for the workers of the previous one, before it computes by itself.
+const WORKERS_WAIT: Duration = Duration::from_secs(3);
+
+/// Returns the status that a job has after an order, or `None` if the order has no effect.
+pub fn apply(known: Option<Status>, offset: u64, action: Action, job: Job) -> Option<Status> {
+    if known.as_ref().is_some_and(|known| known.order >= offset) {
+        return None;
+    }
+    let known =
+        known.filter(|known| known.job.id == job.id).map(|it| Status { order: offset, ..it });
+    let running = |known| Status { state: State::Running, error: None, ..known };
+    match (action, known) {
+        (Action::Run, None) => Some(Status::new(job, offset)),
+        (Action::Run, Some(known)) => Some(Status { job, ..running(known) }),
+        (Action::Retry, Some(known)) => Some(Status { is_retrying: true, ..running(known) }),
+        (Action::Stop, Some(known)) if known.state == State::Running => {
+            Some(Status { state: State::Stopped, ..known })
+        }
+        _ => None,
+    }
+}
+
+/// Identifies a job by its name, and a query by its id.
+fn key(job: &Job) -> String {
+    job.name.clone().unwrap_or_else(|| format!("/{}", job.id))
+}
+
+/// Carries out orders until a request to the brokers fails. `lease` is the position at which this server took over.
+pub async fn serve(
+    engine: &Engine,
+    activity: &Activity,
+    lease: Position,
+    had_workers: bool,
+) -> Result<Infallible> {
+    let journal = &engine.journal;
+    let recent =
+        journal.pool.since(journal.pool.time_ms().await?.saturating_sub(RECENT_MS)).await?;
+    let start = (lease.0, recent.get(lease.0 as usize).map_or(0, |offset| offset.0));
+    let queries = journal.feed(STATUS, start).until::<Status>(lease.1).await?;
+    let statuses = queries.into_iter().map(|(_, it)| it).chain(journal.jobs().await?);
+    let mut known: HashMap<_, _> = statuses.map(|it| (key(&it.job), (it, false))).collect();
+    let mut orders = journal.feed(ORDERS, start);
+    for (offset, Order { action, job, .. }) in orders.until(lease.1).await? {
+        let (key, old) = (key(&job), known.get(&key(&job)).map(|(it, _)| it.clone()));
+        known.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
+    }
+    let mut running = Running { engine, activity, jobs: HashMap::new() };
+    let wait = if had_workers { WORKERS_WAIT } else { Duration::ZERO };
+    for (status, is_changed) in known.into_values() {
+        if is_changed || status.state == State::Running {
+            running.start(status, wait);
+        }
+    }
+    loop {
+        let orders = orders.next().await?;
+        running.jobs.retain(|_, (runner, _)| !runner.has_ended());
+        for (offset, Order { action, job, .. }) in orders {
+            let old = running.status_of(&job).await?;
+            if let Some(status) = apply(old, offset, action, job) {
+                running.start(status, Duration::ZERO);
+            }
+        }
+    }
+}
+
+/// The jobs that this server runs. Dropping a task ends it.
+struct Running<'a> {
+    engine: &'a Engine,
+    activity: &'a Activity,
+    jobs: HashMap<String, (Arc<Runner>, SpawnedTask<()>)>,
+}
+
+impl Running<'_> {
+    async fn status_of(&self, job: &Job) -> Result<Option<Status>> {
+        match self.jobs.get(&key(job)) {
+            Some((runner, _)) => Ok(Some(runner.status())),
+            None if job.name.is_none() => Ok(None),
+            None => {
+                Ok(self.engine.journal.newest(&job.status_topic()).await?.pop().map(|(_, it)| it))
+            }
+        }
+    }
+
+    fn start(&mut self, status: Status, workers_wait: Duration) {
+        let (key, busy) = (key(&status.job), self.activity.begin(&status.job));
+        let runner = Arc::new(Runner::new(self.engine.clone(), status));
+        self.jobs.remove(&key);
+        let (own, activity) = (runner.clone(), self.activity.clone());
+        let task = SpawnedTask::spawn(async move {
+            let (_busy, status) = (busy, own.status());
+            // A continuous job does not wait, because its answers must stay fresh.
+            let is_once = status.job.every_ms.is_none() && status.state == State::Running;
+            let _turn = if is_once { activity.turn(workers_wait).await } else { None };
+            if let Err(error) = own.run().await {
+                tracing::error!(job = status.job.id, %error, "cannot write the status of a job");
+            }
+        });
+        self.jobs.insert(key, (runner, task));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::jobs::{Format, Target, Work};
+
+    use super::*;
+
+    fn job(id: &str) -> Job {
+        let work = Work::Sql { sql: String::new(), from: None, last: None, verify: false };
+        let (id, name, ends, dir) = (id.into(), Some("top".into()), Vec::new(), "/".into());
+        Job { id, name, work, into: Target::Client, format: Format::Csv, every_ms: None, ends, dir }
+    }
+
+    #[test]
+    fn an_order_counts_once_and_only_for_its_job() {
+        let done = Status { state: State::Done, runs: 1, ..Status::new(job("a"), 10) };
+        let after = |offset, action, id| apply(Some(done.clone()), offset, action, job(id));
+        assert_eq!(after(10, Action::Run, "a"), None);
+        assert_eq!(after(9, Action::Run, "b"), None);
+        assert_eq!(after(11, Action::Stop, "a"), None);
+        assert_eq!(after(11, Action::Retry, "b"), None);
+        assert_eq!(after(11, Action::Run, "b"), Some(Status::new(job("b"), 11)));
+        let retried = after(11, Action::Retry, "a").expect("it counts");
+        assert_eq!((retried.state, retried.is_retrying, retried.runs), (State::Running, true, 1));
+        let stopped = apply(Some(retried), 12, Action::Stop, job("a")).expect("it counts");
+        assert_eq!((stopped.state, stopped.order), (State::Stopped, 12));
+    }
+}

@@ -1,0 +1,227 @@
+//! Chooses the worker for each task, and keeps the record from which a worker's score is computed.
+//!
+//! A task goes only to a worker with a free slot, so a slow worker gets fewer tasks with either method. The score
+//! decides among the free ones:
+//!
+//! | part | weight | from 0 to 1 |
+//! |---|---|---|
+//! | availability | 30 % | the share of the last minute in which the worker's process was connected |
+//! | health | 25 % | 1 if its last heartbeat came in time, 0 when it is about to be lost |
+//! | efficiency | 25 % | its speed in recent tasks, compared with the other tasks of their stages |
+//! | reliability | 20 % | the share of its recent tasks that have succeeded |
+//!
+//! The sum is halved for a worker whose slots are all in use, and reduced in proportion for others.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_common::jobs::Worker;
+use async_trait::async_trait;
+use ballista_core::JobId;
+use ballista_core::serde::protobuf::AvailableVcores;
+use ballista_core::serde::protobuf::task_status::Status;
+use ballista_core::serde::scheduler::{ExecutorData, ExecutorMetadata};
+use ballista_scheduler::cluster::memory::InMemoryClusterState;
+use ballista_scheduler::cluster::{BoundTask, ClusterState, DistributionPolicy};
+use ballista_scheduler::config::TaskDistributionPolicy;
+use ballista_scheduler::state::execution_stage::TaskInfo;
+use ballista_scheduler::state::task_manager::JobInfoCache;
+use parking_lot::Mutex;
+
+use super::{HEARTBEAT_S, LOST_AFTER_S, name_of};
+
+/// The weight of a worker's newest task in its efficiency and its reliability.
+const NEWEST: f64 = 0.1;
+
+/// How the worker for a task is chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Balance {
+    /// The free worker with the highest score
+    Score,
+    /// The free worker that has waited longest for a task
+    RoundRobin,
+}
+
+/// What is known about one process of a worker.
+#[derive(Debug, Clone)]
+struct Record {
+    since_s: u64,
+    done: u64,
+    failed: u64,
+    efficiency: f64,
+    reliability: f64,
+    /// The number of the last task that it was given.
+    turn: u64,
+}
+
+impl Record {
+    fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
+        let availability = (now_s.saturating_sub(self.since_s) as f64 / 60.0).min(1.0);
+        let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_S);
+        let health = (1.0 - overdue_s as f64 / (LOST_AFTER_S - HEARTBEAT_S) as f64).max(0.0);
+        let sum =
+            0.30 * availability + 0.25 * health + 0.25 * self.efficiency + 0.20 * self.reliability;
+        sum * (1.0 - busy_share.min(1.0) / 2.0)
+    }
+}
+
+#[derive(Default)]
+struct Ledger {
+    records: HashMap<String, Record>,
+    /// The worker of each running task, by job, stage and task.
+    running: HashMap<(JobId, usize, usize), String>,
+    turns: u64,
+}
+
+/// The balancer of a scheduler.
+pub struct Balancer {
+    balance: Balance,
+    cluster: Arc<dyn ClusterState>,
+    ledger: Mutex<Ledger>,
+}
+
+impl fmt::Debug for Balancer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.balance.fmt(f)
+    }
+}
+
+impl Balancer {
+    /// Creates a balancer for the workers of `cluster`.
+    pub fn new(balance: Balance, cluster: Arc<dyn ClusterState>) -> Self {
+        Self { balance, cluster, ledger: Mutex::default() }
+    }
+
+    /// Returns the present workers, each with Ballista's description and the number of its last task.
+    pub async fn workers(&self) -> Vec<(Worker, ExecutorMetadata, u64)> {
+        let present = self.cluster.registered_executor_metadata().await;
+        let now_s = SystemClock::new().wall_us() / 1_000_000;
+        let Ledger { records, running, .. } = &mut *self.ledger.lock();
+        records.retain(|id, _| present.iter().any(|worker| worker.id == *id));
+        let describe = |about: ExecutorMetadata| {
+            let heartbeat_s = self.cluster.get_executor_heartbeat(&about.id)?.timestamp;
+            let new = Record {
+                since_s: now_s,
+                done: 0,
+                failed: 0,
+                efficiency: 1.0,
+                reliability: 1.0,
+                turn: 0,
+            };
+            let record = records.entry(about.id.clone()).or_insert(new);
+            let busy = running.values().filter(|id| **id == about.id).count() as u32;
+            let slots = about.specification.vcores;
+            let score = record.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
+            let (name, score) = (name_of(&about.id).to_owned(), (100.0 * score).round() as u8);
+            let worker =
+                Worker { name, slots, busy, done: record.done, failed: record.failed, score };
+            Some((worker, about, record.turn))
+        };
+        let mut workers: Vec<_> = present.into_iter().filter_map(describe).collect();
+        workers.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+        workers
+    }
+
+    /// Returns the ids of the present workers.
+    pub async fn ids(&self) -> Vec<String> {
+        self.cluster.registered_executor_metadata().await.into_iter().map(|it| it.id).collect()
+    }
+
+    /// Notes the tasks of a stage that have ended. Returns how many of them have failed since the last call.
+    pub fn settle(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) -> u64 {
+        let time =
+            |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
+        let done = || tasks.iter().filter(|task| matches!(task.task_status, Status::Successful(_)));
+        let mean = done().map(time).sum::<f64>() / done().count().max(1) as f64;
+        let (Ledger { records, running, .. }, mut failed) = (&mut *self.ledger.lock(), 0);
+        for task in tasks.iter().filter(|task| !matches!(task.task_status, Status::Running(_))) {
+            let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else { continue };
+            let has_succeeded = matches!(task.task_status, Status::Successful(_));
+            failed += u64::from(!has_succeeded);
+            let Some(record) = records.get_mut(&id) else { continue };
+            record.reliability +=
+                NEWEST * (f64::from(u8::from(has_succeeded)) - record.reliability);
+            if has_succeeded {
+                record.done += 1;
+                record.efficiency += NEWEST * ((mean / time(task)).min(1.0) - record.efficiency);
+            } else {
+                record.failed += 1;
+            }
+        }
+        failed
+    }
+
+    /// Forgets the tasks of a job that has ended.
+    pub fn forget(&self, job: &JobId) {
+        self.ledger.lock().running.retain(|(of, ..), _| of != job);
+    }
+}
+
+/// Gives a worker the next task, if one waits. Ballista knows which parts of a stage must form one task, but offers that
+/// only through its own policies. So they are asked, with a cluster of one worker that has one slot.
+async fn bind_one(
+    worker: ExecutorMetadata,
+    jobs: Arc<HashMap<JobId, JobInfoCache>>,
+) -> ballista_core::error::Result<Option<BoundTask>> {
+    let slot =
+        ExecutorData { executor_id: worker.id.clone(), total_vcores: 1, available_vcores: 1 };
+    let cluster = InMemoryClusterState::default();
+    cluster.register_executor(worker, slot).await?;
+    Ok(cluster.bind_schedulable_tasks(TaskDistributionPolicy::Bias, jobs, None).await?.pop())
+}
+
+#[async_trait]
+impl DistributionPolicy for Balancer {
+    async fn bind_tasks(
+        &self,
+        mut slots: Vec<&mut AvailableVcores>,
+        jobs: Arc<HashMap<JobId, JobInfoCache>>,
+    ) -> datafusion::error::Result<Vec<BoundTask>> {
+        let mut bound = Vec::new();
+        loop {
+            let free = self.workers().await.into_iter().filter_map(|(worker, about, turn)| {
+                let at = slots.iter().position(|it| it.executor_id == about.id && it.vcores > 0)?;
+                let score = if self.balance == Balance::Score { worker.score } else { 0 };
+                Some(((std::cmp::Reverse(score), turn), at, about))
+            });
+            let Some((_, at, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
+            let task =
+                bind_one(worker, jobs.clone()).await.map_err(|error| error.into_datafusion())?;
+            let Some((id, task)) = task else { break };
+            slots[at].vcores -= 1;
+            let Ledger { records, running, turns } = &mut *self.ledger.lock();
+            *turns += 1;
+            records.entry(id.clone()).and_modify(|record| record.turn = *turns);
+            running
+                .insert((task.key.job_id.clone(), task.key.stage_id, task.key.task_id), id.clone());
+            bound.push((id, task));
+        }
+        Ok(bound)
+    }
+
+    fn name(&self) -> &str {
+        "aklight"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_of_the_score_has_its_weight() {
+        let best =
+            Record { since_s: 0, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, turn: 0 };
+        let percent = |record: &Record, heartbeat_s, busy| {
+            (100.0 * record.score(100, heartbeat_s, busy)).round()
+        };
+        assert_eq!(percent(&best, 99, 0.0), 100.0);
+        assert_eq!(percent(&Record { since_s: 100, ..best }, 99, 0.0), 70.0);
+        assert_eq!(percent(&best, 97, 0.0), 75.0);
+        assert_eq!(percent(&Record { efficiency: 0.0, ..best }, 99, 0.0), 75.0);
+        assert_eq!(percent(&Record { reliability: 0.0, ..best }, 99, 0.0), 80.0);
+        assert_eq!(percent(&best, 99, 1.0), 50.0);
+    }
+}

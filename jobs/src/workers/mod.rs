@@ -1,0 +1,27 @@
+//! Runs plans on other processes, through Apache Ballista.
+//!
+//! The active server contains Ballista's scheduler ([`Scheduler`]), and a worker is Ballista's executor ([`crate::worker`]).
+//! Ballista cuts a plan into stages and tasks, moves rows between them, and repeats the tasks of a lost worker.
+//! [`balance`] chooses the worker for each task.
+//!
+//! Ballista's ports have no authentication. So the server opens none unless it is told to.
+
+mod balance;
+mod scheduler;
+
+pub use balance::Balance;
+pub use scheduler::Scheduler;
+
+/// The seconds between two heartbeats of a worker.
+pub const HEARTBEAT_S: u64 = 1;
+
+/// The maximum size of a message between workers, in bytes. A batch of wide rows exceeds Ballista's default.
+pub const MESSAGE_BYTES_MAX: u32 = 256 << 20;
+
+/// The seconds without a heartbeat after which a worker is lost. The scheduler checks once a second.
+const LOST_AFTER_S: u64 = 3;
+
+/// Returns the name of a worker. Its id is the name, `#`, and a number that is drawn for each process.
+fn name_of(id: &str) -> &str {
+    id.rsplit_once('#').map_or(id, |(name, _)| name)
+}

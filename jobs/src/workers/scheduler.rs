@@ -1,0 +1,246 @@
+//! Ballista's scheduler inside the jobs server. Plans are handed to it in memory, so only their tasks are encoded.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::jobs::{Stage, Worker};
+use anyhow::{Result, anyhow, ensure};
+use ballista_core::JobId;
+use ballista_core::client::BallistaClient;
+use ballista_core::config::TaskSchedulingPolicy;
+use ballista_core::serde::protobuf::{PartitionLocation, job_status, task_status};
+use ballista_scheduler::cluster::{BallistaCluster, JobState};
+use ballista_scheduler::config::{SchedulerConfig, TaskDistributionPolicy};
+use ballista_scheduler::scheduler_process::{create_scheduler, start_grpc_service_with_listener};
+use ballista_scheduler::scheduler_server::SchedulerServer;
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use ballista_scheduler::state::execution_graph::ExecutionGraphBox;
+use ballista_scheduler::state::execution_stage::ExecutionStage;
+use datafusion::error::DataFusionError;
+use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::prelude::{SessionConfig, SessionContext};
+use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::net::TcpListener;
+
+use super::balance::{Balance, Balancer};
+use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
+use crate::failure::TEMPORARY;
+use crate::programs::{Codec, Programs};
+use crate::progress::Progress;
+
+/// The time between two looks at a running plan.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// How long a plan may make no progress after a failure, at least.
+const STALLED: Duration = Duration::from_secs(10);
+
+/// The seconds for which the rows and the description of a finished plan are kept. The server reads them at once.
+const KEPT_S: u64 = 120;
+
+/// Ballista's words for a failure of a worker or of the network, and not of the plan. It reports errors only as text.
+const OF_WORKERS: [&str; 4] =
+    ["FetchFailed", "FetchPartitionError", "transport error", "executors"];
+
+/// The scheduler of a server.
+pub struct Scheduler {
+    /// Where workers connect, as `host:port`.
+    pub address: String,
+    server: SchedulerServer<LogicalPlanNode, PhysicalPlanNode>,
+    jobs: Arc<dyn JobState>,
+    balancer: Arc<Balancer>,
+}
+
+impl Scheduler {
+    /// Starts the scheduler. Workers reach the listener's port at `host`.
+    pub async fn start(listener: TcpListener, host: String, balance: Balance) -> Result<Self> {
+        let mut config = SchedulerConfig {
+            external_host: host,
+            bind_port: listener.local_addr()?.port(),
+            // A worker that pulls tasks reports only every five seconds while it is busy, and would be taken for lost.
+            scheduling_policy: TaskSchedulingPolicy::PushStaged,
+            executor_timeout_seconds: LOST_AFTER_S,
+            expire_dead_executor_interval_seconds: 1,
+            finished_job_data_clean_up_interval_seconds: KEPT_S,
+            finished_job_state_clean_up_interval_seconds: KEPT_S,
+            override_physical_codec: Some(Codec::shared(Programs(None))),
+            ..SchedulerConfig::default()
+        };
+        let cluster = BallistaCluster::new_from_config(&config).await?;
+        let balancer = Arc::new(Balancer::new(balance, cluster.cluster_state()));
+        config.task_distribution = TaskDistributionPolicy::Custom(balancer.clone());
+        let (address, jobs) = (config.scheduler_endpoint(), cluster.job_state());
+        let server = create_scheduler(cluster, Arc::new(config)).await?;
+        tokio::spawn(start_grpc_service_with_listener(listener, server.clone()));
+        Ok(Self { address, server, jobs, balancer })
+    }
+
+    /// Returns the settings of a session whose plans run on workers with this many slots.
+    pub fn settings(config: SessionConfig, slots: usize) -> SessionConfig {
+        // With more tasks than slots, a lost worker costs less, and a new one finds work.
+        config
+            .with_target_partitions(2 * slots)
+            // The adaptive planner of Ballista 55.0 can wait for ever after it has lost a worker.
+            .set_bool("ballista.planner.adaptive.enabled", false)
+            // The rows of a dead worker are computed again sooner than Ballista's retries would end.
+            .set_str("ballista.client.io_retries_times", "1")
+            .set_str("ballista.client.io_retry_wait_time_ms", "100")
+    }
+
+    /// Returns the present workers.
+    pub async fn workers(&self) -> Vec<Worker> {
+        self.balancer.workers().await.into_iter().map(|(worker, ..)| worker).collect()
+    }
+
+    /// Returns the number of slots of all workers, if there are any.
+    pub async fn slots(&self) -> Option<usize> {
+        Some(self.workers().await.iter().map(|it| it.slots as usize).sum()).filter(|sum| *sum > 0)
+    }
+
+    /// Runs a plan to its end, and returns its rows. The plan is cancelled if the future is dropped.
+    pub async fn run(
+        self: &Arc<Self>,
+        context: &SessionContext,
+        plan: SubmitPlan,
+        progress: &Progress,
+    ) -> Result<SendableRecordBatchStream> {
+        let schema = match &plan {
+            SubmitPlan::Logical(plan) => context.state().optimize(plan)?.schema().inner().clone(),
+            SubmitPlan::Physical(plan) => plan.schema(),
+        };
+        let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
+        let mut running = Running { scheduler: self.clone(), id, has_ended: false };
+        let (mut failed_tasks, mut watch) = (0, Watch::default());
+        let locations = loop {
+            tokio::time::sleep(LOOK).await;
+            let status = self.server.state.task_manager.get_job_status(&running.id).await?;
+            self.look(&running.id, progress, &mut failed_tasks).await?;
+            match status.and_then(|status| status.status) {
+                Some(job_status::Status::Successful(job)) => break Ok(job.partition_location),
+                Some(job_status::Status::Failed(job)) => break Err(of_workers(&job.error)),
+                _ => watch.check(self.balancer.ids().await, progress.stages())?,
+            }
+        };
+        running.has_ended = true;
+        let rows = stream::iter(locations?).then(fetch).try_flatten().map_err(|error| {
+            DataFusionError::Execution(format!(
+                "a worker did not deliver its rows ({TEMPORARY}): {error}"
+            ))
+        });
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
+    }
+
+    /// Notes the progress of a plan, and what its tasks say about the workers.
+    async fn look(&self, id: &JobId, progress: &Progress, failed_tasks: &mut u64) -> Result<()> {
+        let mut note = |graph: &ExecutionGraphBox| {
+            let mut stages: Vec<_> = graph.stages().iter().collect();
+            stages.sort_by_key(|(number, _)| **number);
+            for (number, stage) in &stages {
+                *failed_tasks +=
+                    self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
+            }
+            progress
+                .set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect(), *failed_tasks);
+        };
+        match self.server.state.task_manager.get_running_job_cache().get(id) {
+            Some(job) => note(&*job.execution_graph.read().await),
+            None => self.jobs.get_execution_graph(id).await?.iter().for_each(note),
+        }
+        Ok(())
+    }
+}
+
+fn progress_of(stage: &ExecutionStage) -> Stage {
+    match stage {
+        ExecutionStage::Successful(it) => {
+            Stage { tasks: it.partitions as u64, done: it.partitions as u64 }
+        }
+        ExecutionStage::Running(it) => {
+            let done = it
+                .task_infos
+                .iter()
+                .filter(|it| matches!(it.task_status, task_status::Status::Successful(_)));
+            let done = done.map(|task| task.global_input_partition_ids.len() as u64).sum();
+            Stage { tasks: it.partitions as u64, done }
+        }
+        // The number of tasks is known only when the stages before have ended.
+        _ => Stage { tasks: 1, done: 0 },
+    }
+}
+
+fn of_workers(error: &str) -> anyhow::Error {
+    match OF_WORKERS.iter().any(|words| error.contains(words)) {
+        true => anyhow!("{error} ({TEMPORARY})"),
+        false => anyhow!("{error}"),
+    }
+}
+
+/// Reads one part of a result from the worker that has it.
+async fn fetch(
+    location: PartitionLocation,
+) -> datafusion::error::Result<SendableRecordBatchStream> {
+    let layout = location.layout();
+    let (Some(worker), Some(part)) = (location.executor_meta, location.partition_id) else {
+        return datafusion::common::internal_err!("a part of the result has no location");
+    };
+    let read = async {
+        let (port, bytes_max) = (worker.port as u16, MESSAGE_BYTES_MAX as usize);
+        let mut client =
+            BallistaClient::try_new(&worker.host, port, bytes_max, false, None, 1, 100, 0, 0)
+                .await?;
+        client.fetch_partition(&worker.id, &part.into(), location.file_id, layout, true).await
+    };
+    read.await.map_err(|error| error.into_datafusion())
+}
+
+/// Notices a plan that Ballista does not finish after a failure. The whole run is then repeated.
+#[derive(Default)]
+struct Watch {
+    /// Every worker that was present during the run.
+    workers: HashSet<String>,
+    progress: (Vec<Stage>, u64),
+    /// The number of looks, in all and when the progress last changed.
+    looks: u32,
+    looks_at_change: u32,
+}
+
+impl Watch {
+    fn check(&mut self, present: Vec<String>, progress: (Vec<Stage>, u64)) -> Result<()> {
+        ensure!(!present.is_empty(), "all workers are lost ({TEMPORARY})");
+        let count = present.len();
+        self.workers.extend(present);
+        let has_had_failure = self.workers.len() > count || progress.1 > 0;
+        self.looks += 1;
+        if progress != self.progress || !has_had_failure {
+            (self.progress, self.looks_at_change) = (progress, self.looks);
+        }
+        // A task may take long. Waiting as long as the run has taken so far at most doubles what a repeat wastes.
+        let patience = STALLED.max(LOOK * self.looks_at_change);
+        let is_stalled = LOOK * (self.looks - self.looks_at_change) > patience;
+        ensure!(!is_stalled, "the workers make no progress after a failure ({TEMPORARY})");
+        Ok(())
+    }
+}
+
+/// A plan on the workers.
+struct Running {
+    scheduler: Arc<Scheduler>,
+    id: JobId,
+    has_ended: bool,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let (scheduler, id, has_ended) = (self.scheduler.clone(), self.id.clone(), self.has_ended);
+        tokio::spawn(async move {
+            if !has_ended && let Err(error) = scheduler.server.cancel_job(id.clone()).await {
+                tracing::warn!(%error, "cannot cancel a plan on the workers");
+            }
+            // The scheduler may hand out tasks until it has handled the cancellation.
+            tokio::time::sleep(Duration::from_secs(u64::from(!has_ended))).await;
+            scheduler.balancer.forget(&id);
+        });
+    }
+}
