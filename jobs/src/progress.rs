@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 pub struct Progress {
     pieces: AtomicU64,
     pieces_read: AtomicU64,
-    /// The stages on workers, and the number of their tasks that have failed.
-    on_workers: Mutex<Option<(Vec<Stage>, u64)>>,
+
+    on_workers: Mutex<Option<Vec<Stage>>>,
 }
 
 impl Progress {
@@ -26,15 +26,15 @@ impl Progress {
     }
 
     /// Notes the state of the run on workers.
-    pub fn set_stages(&self, stages: Vec<Stage>, failed_tasks: u64) {
-        *self.on_workers.lock() = Some((stages, failed_tasks));
+    pub fn set_stages(&self, stages: Vec<Stage>) {
+        *self.on_workers.lock() = Some(stages);
     }
 
-    /// Returns the stages, and the number of tasks that have failed.
-    pub fn stages(&self) -> (Vec<Stage>, u64) {
+    /// Returns the stages.
+    pub fn stages(&self) -> Vec<Stage> {
         self.on_workers.lock().clone().unwrap_or_else(|| {
             let tasks = self.pieces.load(Ordering::Relaxed).max(1);
-            (vec![Stage { tasks, done: self.pieces_read.load(Ordering::Relaxed).min(tasks) }], 0)
+            vec![Stage { tasks, done: self.pieces_read.load(Ordering::Relaxed).min(tasks) }]
         })
     }
 }

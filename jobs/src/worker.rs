@@ -35,7 +35,7 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
     })?;
     let journal = Journal { pool: Pool::new(args.shared.config()) };
     let is_ending = tokio::select! {
-        // Ballista hears the signal too. It would wait for its tasks, but the scheduler repeats them elsewhere.
+        // Ballista hears the signal too. It would wait for its tasks, but the server repeats their run anyway.
         biased;
         ended = ending() => ended.map(|()| true),
         served = serve(args, &journal, &dir) => served.map(|()| false),

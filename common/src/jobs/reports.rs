@@ -144,7 +144,7 @@ pub struct Status {
     pub output: Vec<(u32, u64)>,
     /// The number of dead letters.
     pub dead: u64,
-    /// How often a run, a task or a program was started again after a failure.
+    /// How often a run or a program was started again after a failure.
     pub retries: u64,
     /// The stages of the present run, or of the last one.
     pub stages: Vec<Stage>,

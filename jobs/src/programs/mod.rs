@@ -2,7 +2,7 @@
 //!
 //! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does. The
 //! engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`] finds the
-//! lines for which it fails. Dead letters travel with the lines, so a task that is repeated does not report them twice.
+//! lines for which it fails. Dead letters travel with the lines, so only those of the committed run count.
 
 mod halving;
 mod operator;

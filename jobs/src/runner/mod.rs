@@ -217,11 +217,9 @@ impl Runner {
             output = compute(&self.engine, &self.job, &input, earlier) => output?,
             failed = self.report_progress(&progress) => return Err(failed),
         };
-        let (mut stages, failed_tasks) = progress.stages();
+        let mut stages = progress.stages();
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
-        self.change(|it| {
-            (it.stages, it.retries) = (stages, it.retries + failed_tasks + output.retries)
-        });
+        self.change(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
         if matches!(self.job.into, Target::Topic(_)) {
             let longest =
                 self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
@@ -279,7 +277,7 @@ impl Runner {
         let mut reported = Vec::new();
         loop {
             sleep(REPORT).await;
-            let (stages, _) = progress.stages();
+            let stages = progress.stages();
             if stages != reported {
                 self.change(|status| status.stages.clone_from(&stages));
                 reported = stages;

@@ -129,17 +129,17 @@ impl Balancer {
         self.cluster.registered_executor_metadata().await.into_iter().map(|it| it.id).collect()
     }
 
-    /// Notes the tasks of a stage that have ended. Returns how many of them have failed since the last call.
-    pub fn settle(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) -> u64 {
+    /// Notes the tasks of a stage that have ended.
+    pub fn settle(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
         let time =
             |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
         let done = || tasks.iter().filter(|task| matches!(task.task_status, Status::Successful(_)));
         let mean = done().map(time).sum::<f64>() / done().count().max(1) as f64;
-        let (Ledger { records, running, .. }, mut failed) = (&mut *self.ledger.lock(), 0);
+        let Ledger { records, running, .. } = &mut *self.ledger.lock();
         for task in tasks.iter().filter(|task| !matches!(task.task_status, Status::Running(_))) {
             let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else { continue };
             let has_succeeded = matches!(task.task_status, Status::Successful(_));
-            failed += u64::from(!has_succeeded);
+
             let Some(record) = records.get_mut(&id) else { continue };
             record.reliability +=
                 NEWEST * (f64::from(u8::from(has_succeeded)) - record.reliability);
@@ -150,7 +150,6 @@ impl Balancer {
                 record.failed += 1;
             }
         }
-        failed
     }
 
     /// Forgets the tasks of a job that has ended.

@@ -1,4 +1,7 @@
 //! Ballista's scheduler inside the jobs server. Plans are handed to it in memory, so only their tasks are encoded.
+//!
+//! Ballista's own recovery is not used. When Ballista 55.0 repeats stages after it has lost a worker, it sometimes returns
+//! rows twice. So a plan is given up at the first sign of a failure, and the whole run is repeated.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use ballista_scheduler::scheduler_process::{create_scheduler, start_grpc_service
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use ballista_scheduler::scheduler_server::event::SubmitPlan;
 use ballista_scheduler::state::execution_graph::ExecutionGraphBox;
-use ballista_scheduler::state::execution_stage::ExecutionStage;
+use ballista_scheduler::state::execution_stage::{ExecutionStage, TaskInfo};
 use datafusion::error::DataFusionError;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -33,9 +36,6 @@ use crate::progress::Progress;
 
 /// The time between two looks at a running plan.
 const LOOK: Duration = Duration::from_millis(20);
-
-/// How long a plan may make no progress after a failure, at least.
-const STALLED: Duration = Duration::from_secs(10);
 
 /// The seconds for which the rows and the description of a finished plan are kept. The server reads them at once.
 const KEPT_S: u64 = 120;
@@ -79,12 +79,12 @@ impl Scheduler {
 
     /// Returns the settings of a session whose plans run on workers with this many slots.
     pub fn settings(config: SessionConfig, slots: usize) -> SessionConfig {
-        // With more tasks than slots, a lost worker costs less, and a new one finds work.
+        // With more tasks than slots, a slow worker gets fewer of them, and a new one finds work.
         config
             .with_target_partitions(2 * slots)
-            // The adaptive planner of Ballista 55.0 can wait for ever after it has lost a worker.
+            // With the adaptive planner, Ballista 55.0 has lost track of a stage after a failure.
             .set_bool("ballista.planner.adaptive.enabled", false)
-            // The rows of a dead worker are computed again sooner than Ballista's retries would end.
+            // Ballista would otherwise try for many seconds to fetch the rows of a dead worker.
             .set_str("ballista.client.io_retries_times", "1")
             .set_str("ballista.client.io_retry_wait_time_ms", "100")
     }
@@ -112,15 +112,20 @@ impl Scheduler {
         };
         let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
         let mut running = Running { scheduler: self.clone(), id, has_ended: false };
-        let (mut failed_tasks, mut watch) = (0, Watch::default());
+        let mut workers = HashSet::new();
         let locations = loop {
-            tokio::time::sleep(LOOK).await;
             let status = self.server.state.task_manager.get_job_status(&running.id).await?;
-            self.look(&running.id, progress, &mut failed_tasks).await?;
+            let (is_intact, present) =
+                (self.look(&running.id, progress).await?, self.balancer.ids().await);
+            workers.extend(present.iter().cloned());
+            let has_lost = present.is_empty() || present.len() < workers.len();
+            ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
             match status.and_then(|status| status.status) {
-                Some(job_status::Status::Successful(job)) => break Ok(job.partition_location),
+                Some(job_status::Status::Successful(job)) if is_intact.is_some() => {
+                    break Ok(job.partition_location);
+                }
                 Some(job_status::Status::Failed(job)) => break Err(of_workers(&job.error)),
-                _ => watch.check(self.balancer.ids().await, progress.stages())?,
+                _ => tokio::time::sleep(LOOK).await,
             }
         };
         running.has_ended = true;
@@ -132,24 +137,41 @@ impl Scheduler {
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
     }
 
-    /// Notes the progress of a plan, and what its tasks say about the workers.
-    async fn look(&self, id: &JobId, progress: &Progress, failed_tasks: &mut u64) -> Result<()> {
-        let mut note = |graph: &ExecutionGraphBox| {
+    /// Notes the progress of a plan, and what its tasks say about the workers. Returns whether Ballista has run each task
+    /// only once, or `None` if the plan has no stages yet.
+    async fn look(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
+        let note = |graph: &ExecutionGraphBox| {
             let mut stages: Vec<_> = graph.stages().iter().collect();
             stages.sort_by_key(|(number, _)| **number);
             for (number, stage) in &stages {
-                *failed_tasks +=
-                    self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
+                self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
             }
-            progress
-                .set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect(), *failed_tasks);
+            progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
+            // The error of a plan that has failed says more than this.
+            let has_failed =
+                |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
+            matches!(graph.status().status, Some(job_status::Status::Failed(_)))
+                || stages.iter().any(has_failed)
+                || stages.iter().all(|(_, stage)| is_intact(stage))
         };
-        match self.server.state.task_manager.get_running_job_cache().get(id) {
-            Some(job) => note(&*job.execution_graph.read().await),
-            None => self.jobs.get_execution_graph(id).await?.iter().for_each(note),
-        }
-        Ok(())
+        Ok(match self.server.state.task_manager.get_running_job_cache().get(id) {
+            Some(job) => Some(note(&*job.execution_graph.read().await)),
+            None => self.jobs.get_execution_graph(id).await?.as_ref().map(note),
+        })
     }
+}
+
+/// Whether a stage is in its first attempt, and no task of it is being repeated.
+fn is_intact(stage: &ExecutionStage) -> bool {
+    let attempt = match stage {
+        ExecutionStage::UnResolved(it) => it.stage_attempt_num,
+        ExecutionStage::Resolved(it) => it.stage_attempt_num,
+        ExecutionStage::Running(it) => it.stage_attempt_num,
+        ExecutionStage::Successful(it) => it.stage_attempt_num,
+        ExecutionStage::Failed(it) => it.stage_attempt_num,
+    };
+    let is_repeated = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
+    attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_repeated)
 }
 
 fn progress_of(stage: &ExecutionStage) -> Stage {
@@ -193,35 +215,6 @@ async fn fetch(
         client.fetch_partition(&worker.id, &part.into(), location.file_id, layout, true).await
     };
     read.await.map_err(|error| error.into_datafusion())
-}
-
-/// Notices a plan that Ballista does not finish after a failure. The whole run is then repeated.
-#[derive(Default)]
-struct Watch {
-    /// Every worker that was present during the run.
-    workers: HashSet<String>,
-    progress: (Vec<Stage>, u64),
-    /// The number of looks, in all and when the progress last changed.
-    looks: u32,
-    looks_at_change: u32,
-}
-
-impl Watch {
-    fn check(&mut self, present: Vec<String>, progress: (Vec<Stage>, u64)) -> Result<()> {
-        ensure!(!present.is_empty(), "all workers are lost ({TEMPORARY})");
-        let count = present.len();
-        self.workers.extend(present);
-        let has_had_failure = self.workers.len() > count || progress.1 > 0;
-        self.looks += 1;
-        if progress != self.progress || !has_had_failure {
-            (self.progress, self.looks_at_change) = (progress, self.looks);
-        }
-        // A task may take long. Waiting as long as the run has taken so far at most doubles what a repeat wastes.
-        let patience = STALLED.max(LOOK * self.looks_at_change);
-        let is_stalled = LOOK * (self.looks - self.looks_at_change) > patience;
-        ensure!(!is_stalled, "the workers make no progress after a failure ({TEMPORARY})");
-        Ok(())
-    }
 }
 
 /// A plan on the workers.
