@@ -1,4 +1,5 @@
 """Three brokers, jobs servers and workers as real processes, for the checks of .ci/jobs."""
+import contextlib
 import json
 import os
 import subprocess
@@ -111,11 +112,12 @@ class Deployment:
         return lines[0].split("|", 5)[5].replace("\\p", "|").replace("\\\\", "\\") if len(lines) > 1 else None
 
     def listing(self, line):
-        connection = self.cluster.connect(1)
-        try:
-            return connection.listing(line)
-        finally:
-            connection.close()
+        """Returns the answer to a command. A broker that has just started or lost its leader is asked again."""
+        def ask():
+            with contextlib.suppress(OSError), contextlib.closing(self.cluster.connect(1)) as connection:
+                lines = connection.listing(line)
+                return lines[-1].startswith("END") and lines
+        return until(line, ask)
 
     def payloads(self, topic):
         """Returns all payloads of a topic that a job has written. They are in one partition."""

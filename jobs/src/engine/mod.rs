@@ -147,13 +147,15 @@ impl Engine {
     ) -> Result<SendableRecordBatchStream> {
         let (earlier, statement) = session::parse(query.sql)?;
         ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
+        // A failure of a worker would repeat all statements, and a COPY cannot be repeated.
+        let has_copied = earlier.iter().any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in earlier {
             collect(self.run(input, query, statement, Place::Here).await?).await?;
         }
         // A job with `last` has little to do in each run. Workers would only delay it.
         let suits =
             query.last.is_none() && self.session(input, Place::Here)?.suits_workers(&statement);
-        let place = if suits { self.best_place().await } else { Place::Here };
+        let place = if suits && !has_copied { self.best_place().await } else { Place::Here };
         let rows = self.run(input, query, statement.clone(), place).await?;
         if !query.verify {
             return Ok(rows);

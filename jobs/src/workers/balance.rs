@@ -158,6 +158,16 @@ impl Balancer {
     }
 }
 
+/// Returns the worker of each running task of these plans.
+pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
+    let mut workers = Vec::new();
+    for job in jobs.values() {
+        let tasks = job.execution_graph.read().await.running_tasks();
+        workers.extend(tasks.into_iter().map(|task| task.executor_id));
+    }
+    workers
+}
+
 /// Gives a worker the next task, if one waits. Ballista knows which parts of a stage must form one task, but offers that
 /// only through its own policies. So they are asked, with a cluster of one worker that has one slot.
 async fn bind_one(
@@ -178,18 +188,21 @@ impl DistributionPolicy for Balancer {
         mut slots: Vec<&mut AvailableVcores>,
         jobs: Arc<HashMap<JobId, JobInfoCache>>,
     ) -> datafusion::error::Result<Vec<BoundTask>> {
-        let mut bound = Vec::new();
+        // Ballista's count of free slots is not used, because it loses the slots of a stage that it rolls back.
+        slots.iter_mut().for_each(|it| it.vcores = 1);
+        let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
         loop {
             let free = self.workers().await.into_iter().filter_map(|(worker, about, turn)| {
-                let at = slots.iter().position(|it| it.executor_id == about.id && it.vcores > 0)?;
+                let is_free = slots.iter().any(|it| it.executor_id == about.id)
+                    && busy.iter().filter(|id| **id == about.id).count() < worker.slots as usize;
                 let score = if self.balance == Balance::Score { worker.score } else { 0 };
-                Some(((std::cmp::Reverse(score), turn), at, about))
+                is_free.then_some(((std::cmp::Reverse(score), turn), about))
             });
-            let Some((_, at, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
+            let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
             let task =
                 bind_one(worker, jobs.clone()).await.map_err(|error| error.into_datafusion())?;
             let Some((id, task)) = task else { break };
-            slots[at].vcores -= 1;
+            busy.push(id.clone());
             let Ledger { records, running, turns } = &mut *self.ledger.lock();
             *turns += 1;
             records.entry(id.clone()).and_modify(|record| record.turn = *turns);

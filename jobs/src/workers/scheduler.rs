@@ -28,7 +28,7 @@ use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::net::TcpListener;
 
-use super::balance::{Balance, Balancer};
+use super::balance::{Balance, Balancer, running_tasks};
 use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
 use crate::failure::TEMPORARY;
 use crate::programs::{Codec, Programs};
@@ -37,12 +37,18 @@ use crate::progress::Progress;
 /// The time between two looks at a running plan.
 const LOOK: Duration = Duration::from_millis(20);
 
+/// How long all workers may be idle while a plan waits. After some errors, Ballista only logs them and does not go on.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// How long Ballista may take to cut a plan into stages. That includes listing the files of its tables.
+const PLANNING_MAX: Duration = Duration::from_secs(300);
+
 /// The seconds for which the rows and the description of a finished plan are kept. The server reads them at once.
 const KEPT_S: u64 = 120;
 
 /// Ballista's words for a failure of a worker or of the network, and not of the plan. It reports errors only as text.
-const OF_WORKERS: [&str; 4] =
-    ["FetchFailed", "FetchPartitionError", "transport error", "executors"];
+const OF_WORKERS: [&str; 5] =
+    ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
 
 /// The scheduler of a server.
 pub struct Scheduler {
@@ -63,6 +69,8 @@ impl Scheduler {
             scheduling_policy: TaskSchedulingPolicy::PushStaged,
             executor_timeout_seconds: LOST_AFTER_S,
             expire_dead_executor_interval_seconds: 1,
+            // The first failure ends the plan, and keeps the text of the error.
+            task_max_failures: 1,
             finished_job_data_clean_up_interval_seconds: KEPT_S,
             finished_job_state_clean_up_interval_seconds: KEPT_S,
             override_physical_codec: Some(Codec::shared(Programs(None))),
@@ -112,7 +120,7 @@ impl Scheduler {
         };
         let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
         let mut running = Running { scheduler: self.clone(), id, has_ended: false };
-        let mut workers = HashSet::new();
+        let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
         let locations = loop {
             let status = self.server.state.task_manager.get_job_status(&running.id).await?;
             let (is_intact, present) =
@@ -120,6 +128,10 @@ impl Scheduler {
             workers.extend(present.iter().cloned());
             let has_lost = present.is_empty() || present.len() < workers.len();
             ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
+            let jobs = self.server.state.task_manager.get_running_job_cache();
+            idle = if running_tasks(&jobs).await.is_empty() { idle + LOOK } else { Duration::ZERO };
+            let idle_max = if is_intact.is_some() { IDLE_MAX } else { PLANNING_MAX };
+            ensure!(idle < idle_max, "the scheduler hands out no task ({TEMPORARY})");
             match status.and_then(|status| status.status) {
                 Some(job_status::Status::Successful(job)) if is_intact.is_some() => {
                     break Ok(job.partition_location);
@@ -135,6 +147,20 @@ impl Scheduler {
             ))
         });
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
+    }
+
+    /// Cancels a plan, and waits until it has ended. Ballista ignores a cancellation while it is still planning.
+    async fn cancel(&self, id: &JobId) -> Result<()> {
+        use job_status::Status::{Failed, Successful};
+        for _ in 0..PLANNING_MAX.as_secs() {
+            self.server.cancel_job(id.clone()).await?;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let status = self.server.state.task_manager.get_job_status(id).await?;
+            if matches!(status.and_then(|it| it.status), Some(Failed(_) | Successful(_))) {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Notes the progress of a plan, and what its tasks say about the workers. Returns whether Ballista has run each task
@@ -228,11 +254,9 @@ impl Drop for Running {
     fn drop(&mut self) {
         let (scheduler, id, has_ended) = (self.scheduler.clone(), self.id.clone(), self.has_ended);
         tokio::spawn(async move {
-            if !has_ended && let Err(error) = scheduler.server.cancel_job(id.clone()).await {
+            if !has_ended && let Err(error) = scheduler.cancel(&id).await {
                 tracing::warn!(%error, "cannot cancel a plan on the workers");
             }
-            // The scheduler may hand out tasks until it has handled the cancellation.
-            tokio::time::sleep(Duration::from_secs(u64::from(!has_ended))).await;
             scheduler.balancer.forget(&id);
         });
     }
