@@ -1,7 +1,7 @@
 //! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
 //!
 //! They write orders to the log and read the status from it (`aklight_common::jobs`), so they contain no SQL engine.
-//! [`file`] reads the description of a job, [`follow`] waits for its answer, and [`program`] stands in for a server.
+//! `file` reads the description of a job, `follow` waits for its answer, and `program` stands in for a server.
 
 mod file;
 mod follow;
