@@ -26,7 +26,9 @@ pub async fn write(
     let mut writer = match format {
         _ if schema.fields().is_empty() => return Ok(0),
         Format::Table => Writer::Table(Vec::new(), out),
-        Format::Csv => Writer::Csv(csv::WriterBuilder::new().with_header(has_header).build(out)),
+        Format::Csv => {
+            Writer::Csv(Box::new(csv::WriterBuilder::new().with_header(has_header).build(out)))
+        }
         Format::Json => {
             Writer::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
         }
@@ -52,7 +54,7 @@ pub async fn write(
 
 enum Writer<W: Write + Send> {
     Table(Vec<RecordBatch>, W),
-    Csv(csv::Writer<W>),
+    Csv(Box<csv::Writer<W>>),
     Json(json::LineDelimitedWriter<W>),
     Parquet(Box<ArrowWriter<W>>),
 }
