@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_range_cover_it_once() {
-        for (start, end) in [(5, 5), (9, 3), (0, 1), (7, 149_999), (3, 10_000_019)] {
+        for (start, end) in [(5, 5), (9, 3), (0, 1), (7, 150_000), (3, 10_000_020)] {
             let parts: Vec<_> = cut(start..end, 16).collect();
             assert!(parts.len() <= 16);
             let reached = parts.iter().fold(start, |next, part| {
