@@ -44,8 +44,8 @@ impl ClientKeys {
         self.0.join(id).join("ca.pem")
     }
 
-    /// Brings the files of the producer's and the consumer's key up to date, and those of `others`. Returns a remark for
-    /// each key that was left as it is.
+    /// Brings the files of the producer's and the consumer's key up to date, and those of `others`. Returns a remark
+    /// for each key that was left as it is.
     pub fn write(&self, secrets: &Secrets, others: &[&str]) -> anyhow::Result<Vec<String>> {
         let mut remarks = Vec::new();
         for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(others) {

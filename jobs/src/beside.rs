@@ -1,6 +1,7 @@
 //! Runs one job for the command `aklight`, which has started this process because no jobs server is present.
 //!
-//! The process works for one user, with that user's login. So it may use all files, and the programs in the job's folder.
+//! The process works for one user, with that user's login. So it may use all files, and the programs in the job's
+//! folder.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;

@@ -33,7 +33,8 @@ impl Progress {
     /// Returns the stages.
     pub fn stages(&self) -> Vec<Stage> {
         self.on_workers.lock().clone().unwrap_or_else(|| {
-            let tasks = self.pieces.load(Ordering::Relaxed).max(1);
+            // One more task stands for the work after the last piece.
+            let tasks = self.pieces.load(Ordering::Relaxed) + 1;
             vec![Stage { tasks, done: self.pieces_read.load(Ordering::Relaxed).min(tasks) }]
         })
     }

@@ -1,7 +1,8 @@
 //! Finds the table that a name stands for, and stores the definitions of tables in the log.
 //!
 //! The newest record of `jobs/tables/NAME` is a [`Definition`]. It is empty if the table was dropped. Brokers write it
-//! again before retention would delete it. Nothing is cached, so a change is seen by the next statement on every machine.
+//! again before retention would delete it. Nothing is cached, so a change is seen by the next statement on every
+//! machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

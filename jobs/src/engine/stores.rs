@@ -39,7 +39,8 @@ impl ObjectStoreRegistry for Stores {
     }
 }
 
-/// Returns the client of a bucket. Its settings are the usual variables, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL.
+/// Returns the client of a bucket. Its settings are the usual variables, such as AWS_ACCESS_KEY_ID and
+/// AWS_ENDPOINT_URL.
 fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     let mut buckets = BUCKETS.lock();
     if let Some(known) = buckets.get(name) {

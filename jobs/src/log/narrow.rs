@@ -26,7 +26,8 @@ use super::piece::{Labels, Sample};
 /// How far a machine's clock may be ahead of the broker's, in milliseconds.
 const AHEAD_MS: u64 = 5 * 60_000;
 
-/// How long a sample normally takes at most to reach the log, in milliseconds. Later ones are found too, at a higher cost.
+/// How long a sample normally takes at most to reach the log, in milliseconds. Later ones are found too, at a higher
+/// cost.
 const DELAY_MS: u64 = 60_000;
 
 /// Up to this many topics are read one by one. Each of them costs a walk through the log's index.

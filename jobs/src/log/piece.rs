@@ -1,7 +1,7 @@
 //! A range of records as a file: its path, and its lines.
 //!
-//! The path is `SHAPE/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written as
-//! `_` and two hexadecimal digits, because the libraries on the way to a worker treat `%` and `/` specially.
+//! The path is `SHAPE/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written
+//! as `_` and two hexadecimal digits, because the libraries on the way to a worker treat `%` and `/` specially.
 
 use std::io::Write;
 use std::ops::Range;

@@ -23,7 +23,8 @@ use super::snapshot::Snapshot;
 use super::store::{LOG_URL, LogStore};
 use crate::failure;
 
-/// The assumed size of a value in bytes. The planner compares sizes to choose the side of a join that it keeps in memory.
+/// The assumed size of a value in bytes. The planner compares sizes to choose the side of a join that it keeps in
+/// memory.
 const VALUE_BYTES: usize = 16;
 
 /// What the payloads of a table are.

@@ -1,7 +1,7 @@
 //! Finds the records for which a program fails, and processes all others.
 //!
-//! The output of a process counts only if it succeeds. After a failure the input is tried once more, and then in halves,
-//! until a single unit is left. A unit is a line for `map`, and all lines of a key for `reduce`.
+//! The output of a process counts only if it succeeds. After a failure the input is tried once more, and then in
+//! halves, until a single unit is left. A unit is a line for `map`, and all lines of a key for `reduce`.
 
 use aklight_common::jobs::DeadLetter;
 use anyhow::{Result, bail, ensure};
@@ -9,7 +9,8 @@ use anyhow::{Result, bail, ensure};
 use super::process::{Failure, Program};
 use super::{DEAD_LETTERS_MAX, Role, key_of};
 
-/// A program that fails for this many units, and has succeeded for none, is broken. Finding all of them would take hours.
+/// A program that fails for this many units, and has succeeded for none, is broken. Finding all of them would take
+/// hours.
 const FAILURES_IN_A_ROW_MAX: usize = 20;
 
 /// The number of characters that a dead letter keeps of its record, and of the error. All dead letters of a run must

@@ -1,8 +1,8 @@
 //! Map-reduce with programs in any language.
 //!
-//! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does. The
-//! engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`] finds the
-//! lines for which it fails. Dead letters travel with the lines, so only those of the committed run count.
+//! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does.
+//! The engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`]
+//! finds the lines for which it fails. Dead letters travel with the lines, so only those of the committed run count.
 
 mod halving;
 mod operator;

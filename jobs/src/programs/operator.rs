@@ -56,7 +56,8 @@ pub struct Step {
     pub timeout_ms: u64,
 }
 
-/// Runs a program in each task. The input of `map` is the URLs of files. That of `reduce` is the sorted output of `map`.
+/// Runs a program in each task. The input of `map` is the URLs of files. That of `reduce` is the sorted output of
+/// `map`.
 #[derive(Debug)]
 pub struct ProgramExec {
     step: Step,
@@ -233,7 +234,8 @@ impl ExecutionPlan for ProgramExec {
     }
 }
 
-/// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator runs the receiver's programs.
+/// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator runs the receiver's
+/// programs.
 #[derive(Debug)]
 pub struct Codec {
     programs: Programs,

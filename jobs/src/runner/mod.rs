@@ -2,7 +2,8 @@
 //!
 //! A run has four steps. Its input is *frozen* as offsets. Its output is computed and *staged* in the log. A *commit*
 //! names the staged output, and PRODUCE_ONCE keeps only the first commit of each run. The output of that commit is then
-//! *published*: to a topic with PRODUCE_ONCE, where each row has its number as the sequence, or to a file, which is replaced.
+//! *published*: to a topic with PRODUCE_ONCE, where each row has its number as the sequence, or to a file, which is
+//! replaced.
 //!
 //! | the process dies | the next one |
 //! |---|---|

@@ -1,8 +1,8 @@
 //! Decides which of several servers is active.
 //!
-//! The newest record of `jobs/server` names the active server, which renews it. Another server takes over when the record
-//! has not changed for as long as it says. Two servers may be active for a moment, and the one that wrote first then
-//! steps back. That is only wasted work: commits, and not the lease, keep a job from being published twice.
+//! The newest record of `jobs/server` names the active server, which renews it. Another server takes over when the
+//! record has not changed for as long as it says. Two servers may be active for a moment, and the one that wrote first
+//! then steps back. That is only wasted work: commits, and not the lease, keep a job from being published twice.
 
 use std::time::Duration;
 

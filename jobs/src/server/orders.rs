@@ -1,7 +1,7 @@
 //! Carries out the orders of clients, while this server is the active one.
 //!
-//! The status of a job says which order was the last for it. So a server that takes over reads the statuses, applies the
-//! later orders to them, and runs what is left running.
+//! The status of a job says which order was the last for it. So a server that takes over reads the statuses, applies
+//! the later orders to them, and runs what is left running.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

@@ -168,8 +168,8 @@ pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
     workers
 }
 
-/// Gives a worker the next task, if one waits. Ballista knows which parts of a stage must form one task, but offers that
-/// only through its own policies. So they are asked, with a cluster of one worker that has one slot.
+/// Gives a worker the next task, if one waits. Ballista knows which parts of a stage must form one task, but offers
+/// that only through its own policies. So they are asked, with a cluster of one worker that has one slot.
 async fn bind_one(
     worker: ExecutorMetadata,
     jobs: Arc<HashMap<JobId, JobInfoCache>>,

@@ -1,8 +1,8 @@
 //! Runs plans on other processes, through Apache Ballista.
 //!
-//! The active server contains Ballista's scheduler ([`Scheduler`]), and a worker is Ballista's executor ([`crate::worker`]).
-//! Ballista cuts a plan into stages and tasks, and moves rows between them.
-//! [`balance`] chooses the worker for each task.
+//! The active server contains Ballista's scheduler ([`Scheduler`]), and a worker is Ballista's executor
+//! ([`crate::worker`]). Ballista cuts a plan into stages and tasks, and moves rows between them. [`balance`] chooses
+//! the worker for each task.
 //!
 //! Ballista's ports have no authentication. So the server opens none unless it is told to.
 

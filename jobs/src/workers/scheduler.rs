@@ -1,7 +1,7 @@
 //! Ballista's scheduler inside the jobs server. Plans are handed to it in memory, so only their tasks are encoded.
 //!
-//! Ballista's own recovery is not used. When Ballista 55.0 repeats stages after it has lost a worker, it sometimes returns
-//! rows twice. So a plan is given up at the first sign of a failure, and the whole run is repeated.
+//! Ballista's own recovery is not used. When Ballista 55.0 repeats stages after it has lost a worker, it sometimes
+//! returns rows twice. So a plan is given up at the first sign of a failure, and the whole run is repeated.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -163,8 +163,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Notes the progress of a plan, and what its tasks say about the workers. Returns whether Ballista has run each task
-    /// only once, or `None` if the plan has no stages yet.
+    /// Notes the progress of a plan, and what its tasks say about the workers. Returns whether Ballista has run each
+    /// task only once, or `None` if the plan has no stages yet.
     async fn look(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
         let note = |graph: &ExecutionGraphBox| {
             let mut stages: Vec<_> = graph.stages().iter().collect();
