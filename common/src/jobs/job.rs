@@ -49,9 +49,9 @@ pub enum Work {
     Programs {
         /// A pattern of topics, or the location of files.
         from: String,
-        /// The command that reads the records.
+        /// The name of the program that reads the records.
         map: String,
-        /// The command that reads the sorted output of `map`.
+        /// The name of the program that reads the sorted output of `map`.
         reduce: Option<String>,
         /// How long one process may run, in milliseconds.
         timeout_ms: u64,

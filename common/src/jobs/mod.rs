@@ -7,7 +7,7 @@
 //! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the attempt that counts, for each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
 //! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
-//! | `jobs/tables/NAME` | the definition of a table | whoever runs `CREATE EXTERNAL TABLE` |
+//! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs`; brokers renew it |
 //!
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and have one
 //! order. A query is a job without a name. Queries share their topics, so that they do not create any.

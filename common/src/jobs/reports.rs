@@ -48,7 +48,7 @@ pub struct Commit {
     pub run: u64,
     /// When the run's input was frozen, in Unix milliseconds by the broker's clock.
     pub ts: u64,
-    /// The offset in each partition at which the run's new records begin. It is empty in the first run.
+    /// The offset in each partition at which the run's new records begin. It may be empty in the first run.
     pub from: Vec<u64>,
     /// The offset in each partition at which they end.
     pub to: Vec<u64>,
