@@ -49,10 +49,10 @@ class Deployment:
         with open(self.folder / f"{name}.log", "ab") as log:
             self.processes[name] = subprocess.Popen(command, env=self.env, cwd=self.folder, stdout=log, stderr=log)
 
-    def start(self, name):
+    def start(self, name, *flags):
         """Starts a server or a worker, as the name begins."""
         own = ["server", "--listen=127.0.0.1:0", "--files=."] if name.startswith("server") else ["worker", "--slots=1", "--work-dir=work"]
-        self.spawn(name, self.jobs_program, *own, f"--id={name}", "--programs=.")
+        self.spawn(name, self.jobs_program, *own, f"--id={name}", "--programs=.", *flags)
 
     def kill(self, name):
         process = self.processes.pop(name)

@@ -1,5 +1,5 @@
-# Makes a release from a tag such as v1.2.3: a program and a Debian package for amd64 and arm64, with checksums, and an
-# image for both at ghcr.io. The commit must have passed .ci/run.
+# Makes a release from a tag such as v1.2.3: two programs and a Debian package for amd64 and arm64, with checksums, and
+# an image for both at ghcr.io. The commit must have passed .ci/run.
 name: release
 
 on:
@@ -26,12 +26,14 @@ jobs:
       - name: The tag is the version of Cargo.toml
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       # Builds in Debian 12, like the image, because a program runs only where the C library is the same or newer.
-      - name: Build the program and the Debian package
+      - name: Build the programs and the Debian package
         run: |
           docker run --rm -v "$PWD:/src" -w /src "rust:$(sed -n 's/^channel = "\([0-9]*\.[0-9]*\).*/\1/p' rust-toolchain.toml)-bookworm" \
-            sh -c 'deploy/package && strip -o aklight target/dist/aklight'
+            sh -c 'deploy/package && strip -o aklight target/dist/aklight &&
+              cargo build --release --locked --manifest-path jobs/Cargo.toml && cp jobs/target/release/aklight-jobs .'
           mkdir dist
           tar -czf "dist/aklight-$GITHUB_REF_NAME-linux-${{ matrix.arch }}.tar.gz" aklight README.md LICENSE
+          tar -czf "dist/aklight-jobs-$GITHUB_REF_NAME-linux-${{ matrix.arch }}.tar.gz" aklight-jobs LICENSE
           cp target/debian/aklight_*.deb dist/
       - name: Build the image
         run: |

@@ -14,7 +14,9 @@
 //!  all clients of the brokers ──what they observe──► witness ──► oracle ──► violations
 //! ```
 //!
-//! The modules: [`brokers`] runs the processes, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
+//! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] knows the answers.
+//!
+//! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
 //! [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other two use
 //! [`link`] for their connections. [`queue`] adds a sender and workers, except with `--against`, where their queue
 //! would stay behind. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the oracle
@@ -31,12 +33,15 @@ mod consumers;
 mod course;
 mod disk;
 mod ending;
+mod jobs;
 mod link;
 mod nemesis;
+mod process;
 mod producers;
 mod product;
 mod queue;
 mod report;
+mod sales;
 mod story;
 mod watch;
 mod witness;
@@ -72,6 +77,7 @@ use self::story::Story;
 use self::watch::Http;
 use self::witness::{Topics, Witness};
 use crate::connect::block_on;
+use crate::job::program::ProgramArgs;
 use crate::verify::Findings;
 use crate::verify::folders::{self, Checked};
 
@@ -120,6 +126,11 @@ pub struct ChaosArgs {
     #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses,
           conflicts_with_all = ["brokers", "dir", "keep"])]
     against: Option<Addresses>,
+    /// Test SQL and jobs: four clients ask while brokers, jobs servers and workers are killed
+    #[arg(long, conflicts_with_all = ["brokers", "against", "records_per_second"])]
+    jobs: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 /// A list of broker addresses whose format has been checked.
@@ -165,6 +176,7 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     if dir.exists() {
         bail!("{} exists: chaos needs a folder of its own, choose another one", dir.display());
     }
+    let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
     private::keep();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
@@ -172,27 +184,37 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     chaos.story.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
     let rng = SmallRng::seed_from_u64(seed);
     let brokers = brokers::prepare(&dir, count)?;
+    let (exit, is_clean) = match jobs_program {
+        Some(program) => block_on(jobs::run(chaos, &dir, brokers, &program, rng))?,
+        None => with_records(chaos, brokers, rng, args.keep)?,
+    };
+    if args.keep || !is_clean {
+        let folder = dir.display();
+        chaos.story.line(&format!("kept data and logs of the brokers in {folder}, seed {seed}"));
+    } else {
+        fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
+    }
+    Ok(exit)
+}
+
+/// Breaks the brokers under a load of records. Returns the exit code, and whether no error was found.
+fn with_records(
+    chaos: &Chaos,
+    brokers: Vec<Broker>,
+    rng: SmallRng,
+    keep: bool,
+) -> anyhow::Result<(ExitCode, bool)> {
     let small = small_disk(chaos, &brokers);
     let (http, clock, story) = (Http::new()?, chaos.clock.clone(), chaos.story.clone());
     let mut nemesis = Nemesis::new(brokers, small, http, clock, story, rng);
     let (exit, is_clean) = block_on(chaos.with_nemesis(&mut nemesis))?;
-    if args.keep || !is_clean {
-        if let Some(victim) = nemesis.small_victim() {
-            // One broker runs on a small disk, for disk-full faults. That disk disappears when this process ends, so
-            // its files are copied.
-            let home = &nemesis.brokers[victim].home;
-            disk::copy(home, &home.with_extension("disk"))
-                .with_context(|| format!("{} cannot be copied", home.display()))?;
-        }
-        let folder = dir.display();
-        chaos.story.line(&format!("kept data and logs of the brokers in {folder}, seed {seed}"));
-    } else {
-        // Dropping `nemesis` unmounts the small disk that is used for disk-full faults. `dir` cannot be removed while
-        // that disk is mounted in it.
-        drop(nemesis);
-        fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
+    if let Some(victim) = nemesis.small_victim().filter(|_| keep || !is_clean) {
+        // Dropping `nemesis` unmounts the small disk, so its files are copied.
+        let home = &nemesis.brokers[victim].home;
+        disk::copy(home, &home.with_extension("disk"))
+            .with_context(|| format!("{} cannot be copied", home.display()))?;
     }
-    Ok(exit)
+    Ok((exit, is_clean))
 }
 
 /// Gives the last broker a small disk that can be filled, if this process may mount one.
@@ -281,13 +303,10 @@ impl Chaos {
             exit = wishes.next() => return Ok((ExitCode::from(exit), true)),
         };
         for broker in &mut nemesis.brokers {
-            if let Err(reason) = broker.end().await {
+            if let Err(reason) = broker.process.end().await {
                 witness.wrong(reason);
             }
-            let panics = broker.panics();
-            panics
-                .into_iter()
-                .for_each(|line| witness.wrong(format!("broker{}: {line}", broker.id)));
+            broker.process.panics().into_iter().for_each(|line| witness.wrong(line));
         }
         self.check_folders(nemesis, &witness);
         let disk_bytes = nemesis.brokers.iter().map(Broker::disk_bytes).collect();

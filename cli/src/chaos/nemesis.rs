@@ -149,20 +149,20 @@ impl Nemesis {
             Fault::KillAll => {
                 self.broken.kills_of_all += 1;
                 self.story.tell("kill -9    all brokers at once");
-                self.brokers.iter_mut().for_each(Broker::kill);
+                self.brokers.iter_mut().for_each(|broker| broker.process.kill());
                 let away_ms = self.rng.random_range(AWAY_MS);
                 self.wait_ms(away_ms).await
             }
             Fault::Restart => {
                 self.broken.restarts += 1;
                 self.story.tell(&format!("restart    broker{name}, after an orderly shutdown"));
-                self.brokers[victim].end().await
+                self.brokers[victim].process.end().await
             }
             Fault::Pause => {
                 self.broken.pauses += 1;
                 let pause_ms = self.rng.random_range(PAUSE_MS);
                 self.story.tell(&format!("SIGSTOP    broker{name} for {pause_ms} ms"));
-                self.brokers[victim].signal(Signal::SIGSTOP);
+                self.brokers[victim].process.signal(Signal::SIGSTOP);
                 self.wait_ms(pause_ms).await
             }
             Fault::Isolate => {
@@ -185,7 +185,7 @@ impl Nemesis {
     fn kill(&mut self, victim: usize) {
         self.broken.kills += 1;
         self.story.tell(&format!("kill -9    broker{}", self.brokers[victim].id));
-        self.brokers[victim].kill();
+        self.brokers[victim].process.kill();
     }
 
     /// Kills and restarts one broker after another. The next broker is killed as soon as all brokers answer again, even
@@ -235,7 +235,7 @@ impl Nemesis {
             disk.free();
         }
         for n in 0..self.brokers.len() {
-            self.brokers[n].signal(Signal::SIGCONT);
+            self.brokers[n].process.signal(Signal::SIGCONT);
             self.start(n)?;
         }
         let Some(feigning) = self.feigning else { return Ok(()) };
@@ -253,7 +253,7 @@ impl Nemesis {
     }
 
     fn start(&mut self, number: usize) -> Result<(), String> {
-        self.brokers[number].start().map_err(|error| format!("{error:#}"))
+        self.brokers[number].process.start().map_err(|error| format!("{error:#}"))
     }
 
     /// Sleeps, and then checks that no broker has ended by itself.
@@ -263,13 +263,7 @@ impl Nemesis {
     }
 
     fn nobody_ended(&mut self) -> Result<(), String> {
-        for broker in &mut self.brokers {
-            if let Some(status) = broker.ended_by_itself() {
-                let said = broker.said.display();
-                return Err(format!("broker{} ended by itself ({status}): see {said}", broker.id));
-            }
-        }
-        Ok(())
+        self.brokers.iter_mut().try_for_each(|broker| broker.process.check())
     }
 
     /// Waits until every broker answers and knows a leader of every partition.

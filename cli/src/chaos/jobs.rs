@@ -1,0 +1,235 @@
+//! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients ask questions.
+//!
+//! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with the
+//! right answer at once. Each job writes to its client's topic. At the end that topic must hold the rows of all of the
+//! client's jobs once, and no others.
+
+use std::cell::Cell;
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_common::Pattern;
+use aklight_common::client::{ClientConfig, Pool};
+use aklight_common::settings::EXIT_DONE;
+use anyhow::{Context, anyhow, ensure};
+use futures_util::future::try_join_all;
+use rand::rngs::SmallRng;
+use rand::seq::index;
+use rand::{Rng, SeedableRng};
+use tokio::time::{sleep, timeout};
+
+use super::brokers::Broker;
+use super::process::{LOOK_EVERY, Process};
+use super::sales::{self, Sales};
+use super::{Chaos, FORMING_MAX, Wishes};
+
+const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
+
+/// How long all processes run before the next kill, and how long the killed ones stay away.
+const REST_MS: Range<u64> = 1_000..5_000;
+const AWAY_MS: Range<u64> = 0..3_000;
+
+/// A command that takes longer hangs. Even with several kills in its way, it needs less than a minute.
+const ANSWER_MAX: Duration = Duration::from_secs(180);
+
+/// What the clients and the killer share.
+struct Run<'a> {
+    chaos: &'a Chaos,
+    dir: &'a Path,
+    /// The flags by which a command finds the brokers and `aklight-jobs`.
+    flags: [String; 2],
+    pool: Pool,
+    sales: Sales,
+    is_ending: Cell<bool>,
+    kills: Cell<u64>,
+    answers: Cell<u64>,
+    longest_ms: Cell<u64>,
+}
+
+/// Runs the test. Returns the exit code, and whether no error was found.
+pub async fn run(
+    chaos: &Chaos,
+    dir: &Path,
+    brokers: Vec<Broker>,
+    program: &Path,
+    mut rng: SmallRng,
+) -> anyhow::Result<(ExitCode, bool)> {
+    let addresses: Vec<_> = brokers.iter().map(|broker| broker.line.to_string()).collect();
+    let list = addresses.join(",");
+    let mut processes: Vec<_> = brokers.into_iter().map(|broker| broker.process).collect();
+    processes.iter_mut().try_for_each(Process::start)?;
+    chaos.all_serve(&addresses, FORMING_MAX.as_millis() as u64).await.map_err(|it| anyhow!(it))?;
+    let run = Run {
+        chaos,
+        dir,
+        flags: [format!("--brokers={list}"), format!("--jobs-program={}", program.display())],
+        pool: Pool::new(ClientConfig::new(addresses, "chaos")),
+        sales: Sales::new(&mut rng),
+        is_ending: Cell::default(),
+        kills: Cell::default(),
+        answers: Cell::default(),
+        longest_ms: Cell::default(),
+    };
+    processes.extend(services(dir, program, &list));
+    let mut problems = Vec::new();
+    let exit = run.test(&mut processes, rng).await.unwrap_or_else(|error| {
+        problems.push(format!("{error:#}"));
+        EXIT_DONE
+    });
+    problems.extend(processes.iter().flat_map(Process::panics));
+    let (story, longest_s) = (&chaos.story, run.longest_ms.get() as f64 / 1000.0);
+    story.line(&format!("\nkills        {}", run.kills.get()));
+    story.line(&format!("answers      {}, the slowest in {longest_s:.1} s", run.answers.get()));
+    problems.iter().for_each(|problem| story.line(&format!("wrong        {problem}")));
+    if !problems.is_empty() {
+        return Ok((ExitCode::FAILURE, false));
+    }
+    story.line("every answer was right, came once, and went to the client that asked");
+    Ok((ExitCode::from(exit), true))
+}
+
+/// Returns two servers and two workers.
+fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<Process> {
+    let work = format!("--work-dir={}", dir.join("work").display());
+    let server = ["server", "--listen=127.0.0.1:0", "--brokers", brokers];
+    let worker = ["worker", "--slots=1", &work, "--join", brokers];
+    let service = |(number, own): (u8, &[&str])| {
+        let name = format!("{}{number}", own[0]);
+        let args = own.iter().map(|&arg| arg.to_owned()).chain([format!("--id={name}")]).collect();
+        Process::new(dir, name, Some(program.to_owned()), args)
+    };
+    [(1, &server[..]), (2, &server), (1, &worker), (2, &worker)].map(service).into()
+}
+
+impl Run<'_> {
+    /// Returns the exit code, or the first problem.
+    async fn test(&self, processes: &mut [Process], mut rng: SmallRng) -> anyhow::Result<u8> {
+        let mut wishes = Wishes::new()?;
+        let payloads = self.sales.payloads();
+        let payloads: Vec<_> = payloads.iter().map(String::as_bytes).collect();
+        self.pool.produce_once("chaos", 1, (sales::TOPIC, b""), &payloads).await?;
+        self.command("table", &["sql", &Sales::definition()]).await?;
+        processes.iter_mut().try_for_each(Process::start)?;
+        self.chaos.story.tell(&format!("{} sales are stored; the clients begin", payloads.len()));
+        let clients = CLIENTS.map(|name| self.client(name, SmallRng::from_rng(&mut rng)));
+        let killer = async {
+            let exit = tokio::select! {
+                Err(error) = self.kill_at_random(processes, &mut rng) => return Err(error),
+                () = sleep(Duration::from_millis(self.chaos.minutes_ms)) => EXIT_DONE,
+                exit = wishes.next() => exit,
+            };
+            self.is_ending.set(true);
+            self.chaos.story.tell("waiting for the last answers");
+            processes.iter_mut().try_for_each(Process::start).map(|()| exit)
+        };
+        let (published, exit) = tokio::try_join!(try_join_all(clients), killer)?;
+        for (name, expected) in CLIENTS.iter().zip(published) {
+            let records = self.pool.fetch_all(&Pattern::new(&topic(name))?).await?;
+            let rows = records.iter().map(|it| String::from_utf8_lossy(&it.payload).into_owned());
+            compare(rows.collect(), expected)
+                .with_context(|| format!("the topic {}", topic(name)))?;
+        }
+        Ok(exit)
+    }
+
+    /// Kills one or two processes and starts them again, without end.
+    async fn kill_at_random(&self, all: &mut [Process], rng: &mut SmallRng) -> anyhow::Result<()> {
+        loop {
+            sleep(Duration::from_millis(rng.random_range(REST_MS))).await;
+            all.iter_mut().try_for_each(Process::check).map_err(|reason| anyhow!(reason))?;
+            let count = rng.random_range(1..=2);
+            for victim in index::sample(rng, all.len(), count) {
+                self.chaos.story.tell(&format!("kill -9    {}", all[victim].name));
+                all[victim].kill();
+                self.kills.update(|kills| kills + 1);
+            }
+            sleep(Duration::from_millis(rng.random_range(AWAY_MS))).await;
+            all.iter_mut().try_for_each(Process::start)?;
+        }
+    }
+
+    /// Asks until the run ends. Returns the rows that the client's topic must hold.
+    async fn client(&self, name: &str, mut rng: SmallRng) -> anyhow::Result<Vec<String>> {
+        let (mut published, file) = (Vec::new(), self.dir.join(format!("{name}.toml")));
+        for number in (1_u64..).take_while(|_| !self.is_ending.get()) {
+            let question = self.sales.question(&format!("{name}-{number}"), &mut rng);
+            let (sql, began_ms) = (&question.sql, self.chaos.clock.monotonic_ms());
+            if number % 2 == 1 {
+                let output = self.command(name, &["sql", sql]).await?;
+                let rows = output.lines().skip(1).map(str::to_owned).collect();
+                compare(rows, question.answer).with_context(|| format!("the answer to {sql}"))?;
+            } else {
+                fs::write(
+                    &file,
+                    format!("sql = {sql:?}\ninto = {:?}\nformat = 'csv'", topic(name)),
+                )?;
+                self.command(name, &["job", "run", &file.to_string_lossy()]).await?;
+                published.extend(question.answer);
+            }
+            self.answers.update(|answers| answers + 1);
+            self.longest_ms.update(|ms| ms.max(self.chaos.clock.monotonic_ms() - began_ms));
+        }
+        Ok(published)
+    }
+
+    /// Runs `aklight` with these arguments, and returns its output. The file `NAME.log` keeps it.
+    async fn command(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
+        let all = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
+        let mut process = Process::new(self.dir, name.to_owned(), None, all);
+        fs::write(&process.said, "")?;
+        process.start()?;
+        let ended = async {
+            loop {
+                match process.ended_by_itself() {
+                    Some(status) => return status,
+                    None => sleep(LOOK_EVERY).await,
+                }
+            }
+        };
+        let command = format!("aklight {}", args.join(" "));
+        let status = timeout(ANSWER_MAX, ended).await;
+        let status = status.map_err(|_| anyhow!("{command} has not ended after {ANSWER_MAX:?}"))?;
+        let output = fs::read_to_string(&process.said)?;
+        ensure!(status.success(), "{command} has failed: {}", output.trim());
+        Ok(output)
+    }
+}
+
+fn topic(client: &str) -> String {
+    format!("chaos/answers/{client}")
+}
+
+/// Fails unless both lists have the same rows equally often.
+fn compare(mut found: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<()> {
+    found.sort();
+    expected.sort();
+    let same =
+        found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
+    let row = |rows: &[String]| rows.get(same).cloned().unwrap_or_else(|| "no row".to_owned());
+    let (has, needs) = (found.len(), expected.len());
+    ensure!(
+        found == expected,
+        "{has} rows for {needs}, and {} in place of {}",
+        row(&found),
+        row(&expected)
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_that_is_missing_doubled_or_foreign_is_named() {
+        let rows = |text: &str| text.split(' ').map(str::to_owned).collect();
+        let verdict = |found| compare(rows(found), rows("a b")).map_err(|error| error.to_string());
+        assert_eq!(verdict("b a"), Ok(()));
+        assert_eq!(verdict("a"), Err("1 rows for 2, and no row in place of b".to_owned()));
+        assert_eq!(verdict("a b a"), Err("3 rows for 2, and a in place of b".to_owned()));
+        assert_eq!(verdict("a c"), Err("2 rows for 2, and c in place of b".to_owned()));
+    }
+}

@@ -1,0 +1,145 @@
+//! Starts, kills and restarts a child process of an `aklight chaos` run. Its output goes to a file.
+//!
+//! Invariant: no child outlives this process. Dropping a [`Process`] kills it. If this process dies unexpectedly, the
+//! kernel kills all children, including paused ones.
+
+use std::fs::{self, File, OpenOptions};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ExitStatus, Stdio};
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::time::{sleep, timeout};
+
+use crate::child;
+
+/// How long a process may take to shut down. `docker stop` allows the same time in the project's compose file.
+const END_MAX: Duration = Duration::from_secs(20);
+
+/// The interval between checks whether a process has ended.
+pub const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// One process, whether it runs or not.
+pub struct Process {
+    /// Its name in the output of the run, such as `broker1`.
+    pub name: String,
+    /// The file for its output.
+    pub said: PathBuf,
+    program: Option<PathBuf>,
+    args: Vec<String>,
+    child: Option<Child>,
+    /// Whether the process was asked to end and may still be running.
+    is_ending: bool,
+}
+
+impl Process {
+    /// Describes a process of `program`, or of this program. Its output will be in `dir`. Does not start it.
+    pub fn new(dir: &Path, name: String, program: Option<PathBuf>, args: Vec<String>) -> Self {
+        let said = dir.join(format!("{name}.log"));
+        Self { name, said, program, args, child: None, is_ending: false }
+    }
+
+    /// Starts the process. Does nothing if it is running.
+    ///
+    /// # Errors
+    /// When the process cannot be started.
+    pub fn start(&mut self) -> anyhow::Result<()> {
+        if self.is_ending {
+            self.kill();
+        }
+        if self.child.is_some() {
+            return Ok(());
+        }
+        let said = OpenOptions::new().create(true).append(true).open(&self.said);
+        let said: File =
+            said.with_context(|| format!("{} cannot be opened", self.said.display()))?;
+        // If this process dies, the kernel sends the child SIGKILL, because a paused child reacts to no other signal.
+        let mut command = match &self.program {
+            Some(program) => child::command_of(program, &self.args, Signal::SIGKILL),
+            None => child::command(&self.args, Signal::SIGKILL),
+        };
+        let child = command
+            // The environment is cleared, because the user may have set variables for other brokers.
+            .env_clear()
+            .stdout(Stdio::from(said.try_clone()?))
+            .stderr(Stdio::from(said))
+            .spawn()
+            .with_context(|| format!("{} cannot be started", self.name))?;
+        self.child = Some(child);
+        Ok(())
+    }
+
+    /// Returns the exit status if the process has ended without being asked to.
+    pub fn ended_by_itself(&mut self) -> Option<ExitStatus> {
+        let status = self.child.as_mut()?.try_wait().ok()??;
+        self.child = None;
+        Some(status)
+    }
+
+    /// Fails if the process has ended without being asked to.
+    pub fn check(&mut self) -> Result<(), String> {
+        let Some(status) = self.ended_by_itself() else { return Ok(()) };
+        Err(format!("{} ended by itself ({status}): see {}", self.name, self.said.display()))
+    }
+
+    /// Kills the process with SIGKILL and waits until it has ended.
+    pub fn kill(&mut self) {
+        self.is_ending = false;
+        if let Some(mut child) = self.child.take() {
+            // Errors are ignored, because the process may already be dead.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Sends a signal to the process if it is running.
+    pub fn signal(&self, signal: Signal) {
+        if let Some(child) = &self.child
+            && let Ok(pid) = i32::try_from(child.id())
+        {
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+
+    /// Shuts the process down with SIGTERM.
+    ///
+    /// # Errors
+    /// When the process did not end in time and was killed, or when it ended with an error.
+    pub async fn end(&mut self) -> Result<(), String> {
+        self.is_ending = true;
+        self.signal(Signal::SIGCONT);
+        self.signal(Signal::SIGTERM);
+        let Some(child) = &mut self.child else { return Ok(()) };
+        let ended = async {
+            loop {
+                if let Ok(Some(status)) = child.try_wait() {
+                    return status;
+                }
+                sleep(LOOK_EVERY).await;
+            }
+        };
+        let ended = timeout(END_MAX, ended).await;
+        self.kill();
+        match ended {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("{} ended with {status} after SIGTERM", self.name)),
+            Err(_) => Err(format!("{} still runs {END_MAX:?} after SIGTERM", self.name)),
+        }
+    }
+
+    /// Returns the lines of the output that report a panic.
+    pub fn panics(&self) -> Vec<String> {
+        let said = fs::read(&self.said).unwrap_or_default();
+        let said = String::from_utf8_lossy(&said);
+        let panics = said.lines().filter(|line| line.contains("panicked at"));
+        panics.map(|line| format!("{}: {line}", self.name)).collect()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

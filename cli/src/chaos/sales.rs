@@ -1,0 +1,115 @@
+//! The data and the questions of `aklight chaos --jobs`.
+//!
+//! The answers are computed here, without the SQL engine. Each question has a range of sales of its own, and each row of
+//! its answer has a mark. So an answer that was meant for another question is noticed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use rand::Rng;
+
+/// The number of sales. With these, workers need a few tenths of a second for a question, so most kills interrupt one.
+const SALES: usize = 400_000;
+const STORES: u32 = 10;
+const USERS: u32 = 5_000;
+const CENTS_MAX: u32 = 10_000;
+
+/// About one sale in 200 is at least this large.
+const CENTS_LARGE: u32 = 9_950;
+
+/// The topic of the sales.
+pub const TOPIC: &str = "chaos/sales";
+
+struct Sale {
+    store: u32,
+    user: u32,
+    cents: u32,
+}
+
+/// The sales. The id of each is its index.
+pub struct Sales(Vec<Sale>);
+
+/// A query, and the lines of its answer as CSV, sorted.
+pub struct Question {
+    pub sql: String,
+    pub answer: Vec<String>,
+}
+
+impl Sales {
+    /// Draws the sales.
+    pub fn new(rng: &mut impl Rng) -> Self {
+        let mut below = |end| rng.random_range(0..end);
+        let sale = |_| Sale { store: below(STORES), user: below(USERS), cents: below(CENTS_MAX) };
+        Self((0..SALES).map(sale).collect())
+    }
+
+    /// Returns the statement that defines their table.
+    pub fn definition() -> String {
+        format!(
+            "CREATE EXTERNAL TABLE sales (id INT, store INT, buyer INT, cents BIGINT) \
+             STORED AS CSV LOCATION 'aklight:///{TOPIC}'"
+        )
+    }
+
+    /// Returns their records.
+    pub fn payloads(&self) -> Vec<String> {
+        let line = |(id, it): (_, &Sale)| format!("{id},{},{},{}", it.store, it.user, it.cents);
+        self.0.iter().enumerate().map(line).collect()
+    }
+
+    /// Draws a question: a filter, sums, or a ranking.
+    pub fn question(&self, mark: &str, rng: &mut impl Rng) -> Question {
+        let first = rng.random_range(0..SALES / 2);
+        let (sales, chosen) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
+        let (sql, rows) = match rng.random_range(0..3) {
+            0 => (
+                format!("SELECT id, cents FROM {sales} AND cents >= {CENTS_LARGE}"),
+                large(first, chosen),
+            ),
+            1 => (
+                format!("SELECT store, count(*), sum(cents) FROM {sales} GROUP BY 1"),
+                sums(chosen),
+            ),
+            _ => {
+                let counts =
+                    format!("SELECT store, buyer, count(*) AS n FROM {sales} GROUP BY 1, 2");
+                let place =
+                    "row_number() OVER (PARTITION BY store ORDER BY n DESC, buyer) AS place";
+                (
+                    format!("SELECT * FROM (SELECT *, {place} FROM ({counts})) WHERE place <= 3"),
+                    best(chosen),
+                )
+            }
+        };
+        let mut answer: Vec<_> = rows.iter().map(|row| format!("{mark},{row}")).collect();
+        answer.sort();
+        Question { sql: format!("SELECT '{mark}' AS mark, * FROM ({sql})"), answer }
+    }
+}
+
+fn large(first: usize, sales: &[Sale]) -> Vec<String> {
+    let large = (first..).zip(sales).filter(|(_, sale)| sale.cents >= CENTS_LARGE);
+    large.map(|(id, sale)| format!("{id},{}", sale.cents)).collect()
+}
+
+fn sums(sales: &[Sale]) -> Vec<String> {
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    for sale in sales {
+        let (count, cents) = sums.entry(sale.store).or_default();
+        (*count, *cents) = (*count + 1, *cents + u64::from(sale.cents));
+    }
+    sums.iter().map(|(store, (count, cents))| format!("{store},{count},{cents}")).collect()
+}
+
+fn best(sales: &[Sale]) -> Vec<String> {
+    let mut counts = vec![vec![0_u32; USERS as usize]; STORES as usize];
+    sales.iter().for_each(|sale| counts[sale.store as usize][sale.user as usize] += 1);
+    let mut rows = Vec::new();
+    for (store, counts) in counts.iter().enumerate() {
+        let mut users: Vec<_> = counts.iter().enumerate().collect();
+        users.sort_by_key(|&(user, count)| (Reverse(count), user));
+        let row = |(place, (user, count))| format!("{store},{user},{count},{place}");
+        rows.extend((1..=3).zip(users).map(row));
+    }
+    rows
+}
