@@ -26,6 +26,7 @@ COPY Cargo.toml Cargo.lock ./
 COPY common/Cargo.toml common/
 COPY auth/Cargo.toml auth/
 COPY queue/Cargo.toml queue/
+COPY promql/Cargo.toml promql/
 COPY log/Cargo.toml log/
 COPY store/Cargo.toml store/
 COPY broker/Cargo.toml broker/
@@ -39,10 +40,11 @@ COPY sim/Cargo.toml sim/
 COPY stand-ins stand-ins
 # Empty crates take the place of AKLight's own ones, so that cargo builds only the dependencies. The command is
 # the same as the one below, because other flags would build other features.
-RUN for crate in common auth log queue store broker producer consumer stress cli oracle sim; do \
+RUN for crate in common auth log queue promql store broker producer consumer stress cli oracle sim; do \
       mkdir -p "$crate/src" && : > "$crate/src/lib.rs" && echo 'fn main() {}' > "$crate/src/main.rs"; \
     done \
- && rm common/src/main.rs auth/src/main.rs log/src/main.rs queue/src/main.rs store/src/main.rs oracle/src/main.rs \
+ && rm common/src/main.rs auth/src/main.rs log/src/main.rs queue/src/main.rs promql/src/main.rs \
+       store/src/main.rs oracle/src/main.rs \
  && cargo build --profile dist --locked \
       -p aklight -p aklight-stress
 

@@ -37,6 +37,8 @@ services:
       AKLIGHT_SPOOL_DIR: /app/spool
       # How often the machine and its containers are measured.
       AKLIGHT_INTERVAL: "${AKLIGHT_INTERVAL:-2s}"
+      # Prometheus exporters, with commas between them: node=http://192.168.1.10:9100/metrics
+      AKLIGHT_SCRAPE:
     volumes:
       - "spool:/app/spool"
       - "./own:/etc/aklight/own:ro"

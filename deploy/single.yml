@@ -29,6 +29,8 @@ services:
       AKLIGHT_HOST_ROOT: /host
       # How often the machine and its containers are measured. With 1s, AKLight takes 50 to 90 % more CPU and disk.
       AKLIGHT_INTERVAL: "${AKLIGHT_INTERVAL:-2s}"
+      # Prometheus exporters, with commas between them: node=http://192.168.1.10:9100/metrics
+      AKLIGHT_SCRAPE:
       # Where alerts are sent. `aklight alerts test` sends a test message.
       AKLIGHT_WEBHOOK_URL: "${AKLIGHT_WEBHOOK_URL:-}"
       AKLIGHT_WEBHOOK_TEMPLATE: "${AKLIGHT_WEBHOOK_TEMPLATE:-}"

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use aklight_common::BrokerId;
 use aklight_common::limits::LINE_BYTES_MAX;
+use aklight_common::series::PER_SOURCE_MAX;
 use aklight_common::settings::state_dir;
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_store::StoreConfig;
@@ -30,6 +31,9 @@ const LINE_BYTES_HIGHEST: usize = 64 << 20;
 
 /// The highest value of `--max-connections`. It is close to Linux's default upper limit on a process's open files.
 const CONNECTIONS_HIGHEST: usize = 1_000_000;
+
+/// The default of `--max-series`. A series takes about a kilobyte of memory, with its 30-day rollup.
+const SERIES_MAX: usize = 100_000;
 
 /// When records are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -82,6 +86,14 @@ pub struct BrokerArgs {
     /// Which names /metrics uses for container metrics
     #[arg(long, env = "AKLIGHT_METRIC_NAMES", value_enum, default_value_t, value_name = "NAMES")]
     pub metric_names: MetricNames,
+
+    /// Maximum number of series that OTLP and remote write may create; a series counts until retention has deleted it
+    #[arg(long, env = "AKLIGHT_MAX_SERIES", default_value_t = SERIES_MAX, value_name = "N")]
+    pub max_series: usize,
+
+    /// The same for one source: the series with the same job and instance
+    #[arg(long, env = "AKLIGHT_MAX_SOURCE_SERIES", default_value_t = PER_SOURCE_MAX, value_name = "N")]
+    pub max_source_series: usize,
 
     /// The host or host:port at which clients are told to reach this broker [default: the host of --listen, or this
     /// machine's name]
@@ -197,6 +209,10 @@ pub struct HttpConfig {
     pub hosts: Vec<String>,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNames,
+    /// The maximum number of series.
+    pub series_max: usize,
+    /// The maximum number of series of one source.
+    pub source_series_max: usize,
     /// The address of the web page as people type it (`--public-url`).
     pub public_url: Option<String>,
     /// Whether the broker runs with `--insecure`.
@@ -331,6 +347,8 @@ impl BrokerArgs {
             http: HttpConfig {
                 hosts: self.hosts(),
                 metric_names: self.metric_names,
+                series_max: self.max_series,
+                source_series_max: self.max_source_series,
                 public_url: self.security.public_url.clone(),
                 is_insecure: self.security.insecure,
                 requires_tls: self.security.tls == TlsMode::Required,

@@ -3,78 +3,22 @@
 
 mod support;
 
-use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::Arc;
-
-use aklight_broker::{Broker, BrokerArgs};
 use aklight_common::client::{Client, ClientConfig, Message};
-use aklight_common::clock::{Clock, SharedClock, SystemClock};
-use aklight_common::ports;
-use aklight_store::Telemetry;
-use clap::Parser;
+use aklight_common::clock::{Clock, SystemClock};
 use serde_json::json;
 
+use support::inside::Running;
 use support::{Nc, get, json, wait_for};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
-/// A clock that differs from the machine's clock by `off_us`.
-struct WrongClock {
-    machine: SystemClock,
-    off_us: i64,
-}
-
-impl Clock for WrongClock {
-    fn wall_us(&self) -> u64 {
-        self.machine.wall_us().saturating_add_signed(self.off_us)
-    }
-
-    fn monotonic_us(&self) -> u64 {
-        self.machine.monotonic_us()
-    }
-}
-
-#[derive(Parser)]
-struct Cli {
-    #[command(flatten)]
-    args: BrokerArgs,
-}
-
-/// A broker in this process.
-struct Running {
-    runtime: tokio::runtime::Runtime,
-    broker: Broker,
-    address: SocketAddr,
-    http: SocketAddr,
-}
-
 impl Running {
-    fn start(folder: &Path, off_ms: i64) -> Self {
-        let [address, http] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
-        let (listen, listen_http) = (address.to_string(), http.to_string());
-        let folder = folder.to_str().expect("UTF-8");
-        let flags = ["--data-dir", folder, "--listen", &listen, "--listen-http", &listen_http];
-        let flags = ["broker"].into_iter().chain(flags).chain(["--segment-bytes", "1048576"]);
-        let config = Cli::parse_from(flags).args.resolve().expect("it is right");
-        let clock = WrongClock { machine: SystemClock::new(), off_us: off_ms * 1000 };
-        let clock: SharedClock = Arc::new(clock);
-        let telemetry = Telemetry::new(clock.clone());
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let broker = runtime.block_on(Broker::start(config, clock, telemetry)).expect("it starts");
-        Self { runtime, broker, address, http }
-    }
-
     /// Stores a sample. Its timestamp comes from the real clock, so it is correct even if the broker's clock is set
     /// wrong.
     fn produce(&self, topic: &str, value: u64) {
         let payload = json!({"ts": now_ms(), "value": value, "fill": "x".repeat(1000)});
         let answer = Nc::connect(self.address).ask(&format!("PRODUCE|{topic}|k|{payload}"));
         assert!(answer.starts_with("ACK|"), "{answer}");
-    }
-
-    fn end(self) {
-        self.runtime.block_on(self.broker.shutdown());
     }
 }
 

@@ -158,9 +158,16 @@ impl Site {
     }
 
     fn audit(&self) -> Vec<Value> {
-        let all = self.ask("GET /api/records?match=$SYS/audit&limit=1000", &self.root()).with(200);
-        let all = all.json()["records"].as_array().cloned().expect("records");
-        all.into_iter().map(|record| record["payload"].clone()).collect()
+        let (mut entries, mut before) = (Vec::new(), String::new());
+        loop {
+            let request = format!("GET /api/records?match=$SYS/audit&limit=1000{before}");
+            let page = self.ask(&request, &self.root()).with(200).json();
+            entries.extend(
+                page["records"].as_array().expect("records").iter().map(|it| it["payload"].clone()),
+            );
+            let Some(next) = page["next"].as_str() else { return entries };
+            before = format!("&before={next}");
+        }
     }
 
     fn wait_for_audit(&self, who: &str, action: &str, allowed: bool) {
@@ -179,6 +186,11 @@ fn bearer(text: &str) -> String {
 fn basic(key: &str) -> String {
     let (id, secret) = key.rsplit_once('.').expect("a key");
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{id}:{secret}")))
+}
+
+/// Prometheus's API takes its questions by POST too.
+fn is_query(route: &Route) -> bool {
+    route.path.starts_with("/api/v1/") && route.path != "/api/v1/write"
 }
 
 fn action(route: &Route) -> String {
@@ -268,7 +280,8 @@ fn nobody_gets_in_and_every_refusal_is_recorded() {
                 assert!(matches!(site.ask(&request, &bearer(&nothing)).status, 200 | 404));
             } else {
                 tries.push(("a key without rights", bearer(&nothing), 403));
-                let changes = route.method != "GET" && action != REWIND || action == RECEIVE;
+                let changes = route.method != "GET" && action != REWIND && !is_query(&route)
+                    || action == RECEIVE;
                 if changes || route.path.starts_with("/auth/") {
                     tries.push(("a viewer", bearer(&viewer), 403));
                 }

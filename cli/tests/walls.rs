@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 use source::Source;
 
 /// The crates that are checked.
-const CRATES: [&str; 14] = [
-    "common", "auth", "log", "queue", "store", "broker", "oracle", "producer", "consumer",
-    "stress", "sim", "bench", "cli", "jobs",
+const CRATES: [&str; 15] = [
+    "common", "auth", "log", "queue", "promql", "store", "broker", "oracle", "producer",
+    "consumer", "stress", "sim", "bench", "cli", "jobs",
 ];
 
 /// The maximum number of lines of a file, not counting its tests. A longer file usually has two
@@ -92,7 +92,10 @@ fn tonic_is_named_in_one_door_only() {
     check_wall(
         &["tonic", "tonic_prost", "prost", "h2"],
         false,
-        &[door("broker/src/doors/peer/", "the one place that speaks gRPC")],
+        &[
+            door("broker/src/doors/peer/", "the one place that speaks gRPC"),
+            door("broker/src/doors/http/ingest/", "OTLP and remote write are Protocol Buffers"),
+        ],
     );
 }
 
@@ -128,16 +131,18 @@ fn the_log_knows_no_runtime() {
 }
 
 /// A process that forks must have no threads and no async runtime. So the producer may use a runtime
-/// only in the process that measures containers, which does not fork.
+/// only in the collectors for containers and applications, which do not fork.
 #[test]
-fn the_producer_has_a_runtime_in_one_room() {
+fn the_producer_has_a_runtime_in_two_rooms() {
     let breaches: Vec<_> = sources()
         .into_iter()
         .filter(|source| source.path.starts_with("producer/"))
         .filter(|source| !source.path.starts_with("producer/src/docker/"))
+        .filter(|source| !source.path.starts_with("producer/src/apps/"))
         .flat_map(|source| {
             let path = source.path.clone();
-            let found = source.finds(&["tokio", "hyper", "hyper_util", "http_body_util"]);
+            let found =
+                source.finds(&["tokio", "hyper", "hyper_util", "http_body_util", "reqwest"]);
             found.into_iter().map(move |(line, name)| format!("{path}:{line}: {name}"))
         })
         .collect();
@@ -233,8 +238,9 @@ fn crates_import_one_way() {
         ("auth", vec!["common"]),
         ("log", vec!["common"]),
         ("queue", vec!["common"]),
+        ("promql", vec![]),
         ("store", vec!["auth", "common", "log", "queue"]),
-        ("broker", vec!["auth", "common", "log", "store"]),
+        ("broker", vec!["auth", "common", "log", "promql", "store"]),
         ("oracle", vec!["common"]),
         ("producer", vec!["common"]),
         ("consumer", vec!["common"]),

@@ -23,6 +23,8 @@ pub mod ports;
 pub mod private;
 pub mod queue;
 pub mod record;
+#[cfg(feature = "client")]
+pub mod series;
 pub mod settings;
 pub mod text;
 pub mod tls;

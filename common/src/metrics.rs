@@ -254,6 +254,24 @@ pub fn charted_fields() -> impl Iterator<Item = &'static str> {
     std::iter::once(VALUE).chain(directions.copied())
 }
 
+/// Returns the JSON of a number or a word in a payload, such as `1.5` or `"healthy"`. The first field of this name counts.
+///
+/// The rest of the payload is not parsed, because this function runs for every sample.
+#[must_use]
+pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
+    let value = memchr::memchr_iter(b'"', payload).find_map(|at| {
+        let rest = payload[at + 1..].strip_prefix(name.as_bytes())?.strip_prefix(b"\"")?;
+        rest.trim_ascii_start().strip_prefix(b":")
+    })?;
+    std::str::from_utf8(value[..memchr::memchr2(b',', b'}', value)?].trim_ascii()).ok()
+}
+
+/// Returns the number in a field of a payload.
+#[must_use]
+pub fn number(payload: &[u8], name: &str) -> Option<f64> {
+    field(payload, name)?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,14 +1,16 @@
 //! The settings of a producer: its flags, their environment variables, and the values that result from them.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_common::client::{BrokersError, Login, LoginArgs, parse_brokers};
 use aklight_common::settings::state_dir;
 use aklight_common::wire::command::check_client_id;
-use anyhow::Context;
+use anyhow::{Context, bail};
 use sysinfo::System;
 
+use crate::apps::{Given, Sources, Target};
 use crate::docker::Watch;
 use crate::docker::engine::Said;
 use crate::docker::filter::{Filter, Pattern};
@@ -90,6 +92,25 @@ pub struct ProducerArgs {
     #[arg(long, env = "AKLIGHT_HOST_ROOT", value_name = "DIR", default_value = "/")]
     pub host_root: PathBuf,
 
+    /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated. A container is scraped if
+    /// it has a label such as aklight.scrape=9100
+    #[arg(
+        long,
+        env = "AKLIGHT_SCRAPE",
+        value_name = "[JOB=]URL",
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    pub scrape: Vec<Given>,
+
+    /// How often exporters are scraped
+    #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "TIME", default_value = "15s", value_parser = interval)]
+    pub scrape_interval: Duration,
+
+    /// Receive StatsD over UDP, as in 127.0.0.1:8125; it has no login
+    #[arg(long, env = "AKLIGHT_STATSD", value_name = "ADDRESS:PORT")]
+    pub statsd: Option<SocketAddr>,
+
     /// The key and the certificate authorities.
     #[command(flatten)]
     pub login: LoginArgs,
@@ -106,7 +127,7 @@ pub enum WatchWhen {
 
 /// The default maximum size of the spool, the folder for samples that are not sent yet. This is enough
 /// for one day of the producer's own samples (four a second, about 190 bytes each). With fifty watched
-/// containers, it is enough for ten minutes.
+/// containers, it is enough for ten minutes, and with one node_exporter for 45 minutes.
 const SPOOL_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// A list of brokers, as one value of one flag.
@@ -151,13 +172,15 @@ pub struct Settings {
     pub disks: Disks,
     /// Which containers to watch, if any.
     pub docker: Option<Watch>,
+    /// Which metrics of applications to collect, if any.
+    pub apps: Option<Sources>,
 }
 
 impl ProducerArgs {
     /// Fills in the defaults.
     ///
     /// # Errors
-    /// When no id is given and the host's name is not a valid id.
+    /// When no id is given and the host's name is not a valid id, or two exporters would have the same series.
     pub fn resolve(self) -> Result<Settings, anyhow::Error> {
         let host = Root::at(&self.host_root);
         let id = match self.id {
@@ -180,10 +203,34 @@ impl ProducerArgs {
             host,
             folder: spool_dir.clone(),
             output: self.container_output,
+            scrape_every: self.scrape_interval,
+        });
+        let targets: Vec<_> = self.scrape.into_iter().map(|given| given.target(&id)).collect();
+        if let Some(source) = Target::ambiguous(&targets) {
+            bail!(
+                "two times --scrape is {source}: give each a job of its own, as in --scrape JOB=URL"
+            );
+        }
+        let (producer, every, statsd) = (id.clone(), self.scrape_interval, self.statsd);
+        let apps = (!targets.is_empty() || statsd.is_some()).then_some(Sources {
+            producer,
+            targets,
+            every,
+            statsd,
         });
         let spool_bytes = self.spool_bytes;
         let login = self.login.login();
-        Ok(Settings { brokers, login, id, interval_us, spool_dir, spool_bytes, disks, docker })
+        Ok(Settings {
+            brokers,
+            login,
+            id,
+            interval_us,
+            spool_dir,
+            spool_bytes,
+            disks,
+            docker,
+            apps,
+        })
     }
 }
 

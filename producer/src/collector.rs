@@ -17,6 +17,7 @@
 //! therefore refuses if the process has more than one thread.
 
 use aklight_common::metrics::Metric;
+use std::convert::Infallible;
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -31,6 +32,7 @@ use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use nix::unistd::{ForkResult, Pid, getpid, getppid, pipe2};
 use tracing::{error, info, warn};
 
+use crate::apps::{self, Sources};
 use crate::docker::{self, Watch};
 use crate::readings::cgroup::Groups;
 use crate::readings::cpu::CpuReader;
@@ -71,6 +73,8 @@ pub enum Collector {
     Disk,
     /// Watches the containers of Docker or Podman.
     Docker,
+    /// Scrapes exporters and receives StatsD.
+    Apps,
 }
 
 impl Collector {
@@ -82,6 +86,7 @@ impl Collector {
             Self::Memory => c"mem_collector",
             Self::Disk => c"disk_collector",
             Self::Docker => c"docker_collector",
+            Self::Apps => c"app_collector",
         }
     }
 
@@ -97,7 +102,7 @@ impl Collector {
         match self {
             Self::Cpu => Some(Metric::Cpu),
             Self::Memory => Some(Metric::Memory),
-            Self::Disk | Self::Docker => None,
+            Self::Disk | Self::Docker | Self::Apps => None,
         }
     }
 }
@@ -120,6 +125,8 @@ pub struct Plan {
     pub disks: Disks,
     /// Which containers to watch, or `None` if this is switched off.
     pub docker: Option<Watch>,
+    /// Which metrics of applications to collect, if any.
+    pub apps: Option<Sources>,
 }
 
 /// The reason why a collector process could not be started.
@@ -179,7 +186,7 @@ pub fn fork(collector: Collector, plan: &Plan) -> Result<Child, ForkError> {
 
 fn pipe_of(collector: Collector) -> Result<(OwnedFd, OwnedFd), Errno> {
     let (reading, writing) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-    if collector == Collector::Docker {
+    if matches!(collector, Collector::Docker | Collector::Apps) {
         // If the kernel does not allow this capacity, the default one is used.
         let _ = fcntl(&writing, FcntlArg::F_SETPIPE_SZ(CONTAINERS_PIPE_BYTES));
     }
@@ -230,15 +237,23 @@ fn run_child(collector: Collector, plan: &Plan, pipe: &OwnedFd, parent: Pid) -> 
             })
         }
         Collector::Docker => {
-            let Some(watch) = &plan.docker else { return EXIT_ORPHANED };
-            match docker::run(watch, &plan.clock, plan.interval_us, pipe) {
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => EXIT_ORPHANED,
-                Err(error) => {
-                    error!("the container collector cannot continue: {error}");
-                    EXIT_FAILED
-                }
-            }
+            let run = |watch| docker::run(watch, &plan.clock, plan.interval_us, pipe);
+            exit_code(collector, plan.docker.as_ref().map(run))
         }
+        Collector::Apps => {
+            exit_code(collector, plan.apps.as_ref().map(|it| apps::run(it, &plan.clock, pipe)))
+        }
+    }
+}
+
+/// Returns the exit code of a collector that runs until it has an error.
+fn exit_code(collector: Collector, ended: Option<io::Result<Infallible>>) -> i32 {
+    match ended {
+        Some(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
+            error!("{} cannot continue: {error}", collector.name());
+            EXIT_FAILED
+        }
+        _ => EXIT_ORPHANED,
     }
 }
 
@@ -441,6 +456,7 @@ mod tests {
                 choice: crate::readings::file_systems::Choice::default(),
             },
             docker: None,
+            apps: None,
         };
         let error = fork(Collector::Cpu, &plan).expect_err("threads");
         assert!(matches!(error, ForkError::Threads(n) if n > 1), "{error}");

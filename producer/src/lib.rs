@@ -1,9 +1,9 @@
 //! AKLight's producer: measures the resource use of a container or a machine once a second, and sends
 //! the samples to a broker.
 //!
-//! The producer has up to five processes. The parent ([`supervisor`]) forks the collectors
-//! ([`collector`]) before anything else is started. There is one collector each for CPU use, memory use,
-//! disk space, and the containers of Docker or Podman ([`docker`]). Each writes into a pipe. The parent
+//! The producer has up to six processes. The parent ([`supervisor`]) forks the collectors ([`collector`]) before
+//! anything else is started. There is one collector each for CPU use, memory use, disk space, the containers of Docker
+//! or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe. The parent
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
 //! own processes. The kernel's files are read by [`readings`], and each result is a [`sample`].
 //!
@@ -13,10 +13,11 @@
 //! ([`sender`]), so that it is stored exactly once even if a broker, the connection or the producer
 //! fails.
 //!
-//! By design, the process that forks has no extra threads and no async runtime. (The container collector
-//! has a runtime, but does not fork.) The producer never changes a container, and does not smooth the
+//! By design, the process that forks has no extra threads and no async runtime. (The last two collectors
+//! have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
 //! measured values.
 
+pub mod apps;
 pub mod args;
 pub mod backlog;
 pub mod collector;
@@ -24,6 +25,7 @@ pub mod docker;
 pub mod intake;
 pub mod outbox;
 pub mod outgoing;
+pub mod pipe;
 pub mod readings;
 pub mod record;
 pub mod rollup;
@@ -82,7 +84,8 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let (interval_us, docker) = (settings.interval_us, settings.docker.clone());
     let disks = settings.disks.clone();
-    let plan = Plan { root, groups, interval_us, clock, disks, docker };
+    let plan =
+        Plan { root, groups, interval_us, clock, disks, docker, apps: settings.apps.clone() };
     let ended = Supervisor::start(&settings, plan)?.run()?;
     Ok(ExitCode::from(match ended {
         Ended::Terminated => EXIT_DONE,

@@ -4,6 +4,7 @@
 //! its pipe. Neither part contains a tab or a newline, because a topic has no control characters and JSON escapes them.
 //! A line without a topic contains the collector's counts of its own work ([`Tally`]).
 
+use aklight_common::series;
 use serde::{Deserialize, Serialize};
 
 use crate::sample::is_payload;
@@ -39,17 +40,20 @@ pub enum Said {
 }
 
 impl Record {
-    /// Whether the record is a sample. Descriptions of containers and container events are not samples.
+    /// Whether the record is a sample of a machine or a container. Only those get rollups.
     #[must_use]
     pub fn is_sample(&self) -> bool {
-        self.topic.starts_with("metrics/")
+        self.topic.starts_with("metrics/") && !self.topic.starts_with(series::PREFIX)
     }
 
     /// Returns the partition key. The key names the machine or container that the record describes, so all records
     /// about one machine or container stay in order. The key is the part of the topic after `/docker/`, without the
-    /// metric's name if the topic has one.
+    /// metric's name if the topic has one. The key of a series is its source.
     #[must_use]
     pub fn key(&self) -> &str {
+        if let Some(source) = series::source(&self.topic) {
+            return source;
+        }
         let (kind, source) = self.topic.split_once("/docker/").unwrap_or(("", &self.topic));
         match source.rsplit_once('/') {
             Some((source, _)) if kind.ends_with("metrics") => source,

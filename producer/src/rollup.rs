@@ -22,13 +22,13 @@
 //! Limitations: a minute in which the producer was restarted has two records, which must be weighted by
 //! `count`. If the producer was killed, the first of these two records is missing.
 
-use aklight_common::metrics::Metric;
+use aklight_common::metrics::{Metric, number};
 use std::collections::HashMap;
 
 use tracing::warn;
 
 use crate::record::Record;
-use crate::sample::{Head, Sample, head, number};
+use crate::sample::{Head, Sample, head};
 
 /// The length of a period whose samples are combined into one record (a rollup).
 #[derive(Debug, Clone, Copy)]

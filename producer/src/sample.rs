@@ -12,6 +12,8 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use aklight_common::metrics::number;
+
 /// The value of a field in a sample.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
@@ -190,17 +192,6 @@ pub fn head(payload: &[u8]) -> Option<Head<'_>> {
     let (value, rest) = rest.split_once(",\"unit\":\"")?;
     let (unit, _) = rest.split_once('"')?;
     Some(Head { ts_ms: ts.parse().ok()?, value: value.parse().ok()?, unit })
-}
-
-/// Returns the number in the field `field` of a payload that [`Sample::to_json`] wrote.
-#[must_use]
-pub fn number(payload: &[u8], field: &str) -> Option<f64> {
-    let text = std::str::from_utf8(payload).ok()?;
-    let value = text.match_indices(field).find_map(|(at, _)| {
-        let is_name = text[..at].ends_with('"');
-        is_name.then(|| text[at + field.len()..].strip_prefix("\":")).flatten()
-    })?;
-    value.split([',', '}']).next()?.parse().ok()
 }
 
 /// Adds `"late":true` to the payload of a sample that had to wait for a broker.

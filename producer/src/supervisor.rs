@@ -6,7 +6,8 @@
 //!  cpu_collector ─────pipe──┐
 //!  mem_collector ─────pipe──┤
 //!  disk_collector ────pipe──┼──► poll ──► intake ──► outbox ──┬──► link ───► broker
-//!  docker_collector ──pipe──┘               ▲                 └──► spool ──► disk
+//!  docker_collector ──pipe──┤               ▲                 └──► spool ──► disk
+//!  app_collector ─────pipe──┘               │
 //!  own measurements ────────────────────────┘
 //! ```
 //!
@@ -132,6 +133,9 @@ impl Supervisor {
             vec![fork(Collector::Cpu)?, fork(Collector::Memory)?, fork(Collector::Disk)?];
         if plan.docker.is_some() {
             slots.push(fork(Collector::Docker)?);
+        }
+        if plan.apps.is_some() {
+            slots.push(fork(Collector::Apps)?);
         }
         let outbox = outbox(settings, &plan.clock).map_err(ProducerError::Spool)?;
         Ok(Self {

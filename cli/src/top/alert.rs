@@ -136,6 +136,8 @@ pub enum Deed {
     Mute,
     /// Send notifications of the alert again.
     Unmute,
+    /// Adds a rule for a metric.
+    AddRule,
 }
 
 impl Deed {
@@ -146,6 +148,7 @@ impl Deed {
             Self::Acknowledge => "acknowledge",
             Self::Mute => "mute",
             Self::Unmute => "unmute",
+            Self::AddRule => "add_rule",
         };
         let mut record = json!({
             "ts": now_ms, "action": action, "rule": alert.rule, "match": alert.topic, "by": by,
@@ -162,6 +165,7 @@ impl Deed {
             Self::Acknowledge => "acknowledged",
             Self::Mute => "muted for an hour:",
             Self::Unmute => "no longer muted:",
+            Self::AddRule => "added the rule",
         }
     }
 }

@@ -13,7 +13,9 @@ use super::alert::{Alert, Deed};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::detail::Detail;
 use super::jobs::Jobs;
+use super::metrics::{Metrics, Wish};
 use super::model::{Model, Way};
+use super::pages::{PAGES, Page, moved, steps};
 use super::queues::Queues;
 use super::record::{Key, ROLLUP};
 use super::rows::{Column, Filter, Row, Sort, rows};
@@ -21,49 +23,15 @@ use super::rows::{Column, Filter, Row, Sort, rows};
 /// How long a notice is shown.
 const NOTICE_MS: u64 = 6_000;
 
-/// How often the state of the cluster, the queues or the jobs is requested while it is shown.
+/// How often the state of the cluster, the queues, the jobs or the metrics is requested while it is shown.
 const PAGE_EVERY_MS: u64 = 2_000;
 
 /// The interval between requests for the broker's time. The requests are repeated because the difference between the
 /// broker's clock and the local clock can change: a clock may be set, or may stop while its machine sleeps.
 const TIME_EVERY_MS: u64 = 10_000;
 
-/// The number of lines by which Page Up and Page Down move, which is about one screen.
-const PAGE: isize = 15;
-
 /// The maximum length of a filter in characters, which is also the maximum length of a pattern.
 const FILTER_CHARS_MAX: usize = 255;
-
-/// A page of the screen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Page {
-    /// The page that lists hosts and containers.
-    Containers,
-    /// Alerts.
-    Alerts,
-    /// The brokers of the cluster.
-    Cluster,
-    /// Queues and their workers.
-    Queues,
-    /// Jobs, and their server with its workers.
-    Jobs,
-}
-
-impl Page {
-    /// Returns the request that is repeated while the page is shown.
-    fn ask(self) -> Option<Ask> {
-        match self {
-            Self::Containers | Self::Alerts => None,
-            Self::Cluster => Some(Ask::Cluster),
-            Self::Queues => Some(Ask::Queues),
-            Self::Jobs => Some(Ask::Jobs),
-        }
-    }
-}
-
-/// The pages, in the order in which the screen numbers them, from 1 to 5.
-pub const PAGES: [Page; 5] =
-    [Page::Containers, Page::Alerts, Page::Cluster, Page::Queues, Page::Jobs];
 
 /// The state of the connection to a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +98,8 @@ pub struct App {
     pub queues: Option<Result<Queues, String>>,
     /// The jobs and their server, or the reason why they are not known.
     pub jobs: Option<Result<Jobs, String>>,
+    /// The page of other metrics.
+    pub metrics: Metrics,
     /// The message that is shown to the user.
     pub notice: Option<Notice>,
     /// The user's name, which is stored with each action on an alert.
@@ -164,6 +134,7 @@ impl App {
             members: None,
             queues: None,
             jobs: None,
+            metrics: Metrics::default(),
             notice: None,
             by,
             now_ms,
@@ -230,6 +201,8 @@ impl App {
             BrokerAnswer::Failed(Ask::Queues, error) => self.queues = Some(Err(error)),
             BrokerAnswer::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
             BrokerAnswer::Failed(Ask::Jobs, error) => self.jobs = Some(Err(error)),
+            BrokerAnswer::Metrics(listing) => self.metrics.listing = Some(Ok(listing)),
+            BrokerAnswer::Failed(Ask::Metrics(_), error) => self.metrics.listing = Some(Err(error)),
             BrokerAnswer::Time(broker_ms) => self.compare(broker_ms),
             BrokerAnswer::Acted(deed, about) => self.say(format!("{} {about}", deed.done()), false),
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
@@ -278,7 +251,7 @@ impl App {
         let now_ms = self.now_ms;
         self.notice.take_if(|notice| notice.until_ms <= now_ms);
         let due = now_ms.saturating_sub(self.page_asked_ms) >= PAGE_EVERY_MS;
-        if let Some(ask) = self.page.ask().filter(|_| due) {
+        if let Some(ask) = self.page_ask().filter(|_| due) {
             self.page_asked_ms = now_ms;
             return Some(ask);
         }
@@ -301,6 +274,7 @@ impl App {
             KeyCode::Char('c') if control => return Some(Effect::End(EXIT_INTERRUPTED)),
             KeyCode::Char('z') if control => return Some(Effect::Suspend),
             KeyCode::Char(_) if control => return None,
+            code if self.metrics.typing.is_some() => return self.press_on_metrics(code),
             _ if self.typing => {
                 self.type_filter(key.code);
                 return None;
@@ -312,11 +286,9 @@ impl App {
                 return None;
             }
             KeyCode::Char('?' | 'h') => self.help = true,
-            KeyCode::Char('1') => return self.turn_to(Page::Containers),
-            KeyCode::Char('2') => return self.turn_to(Page::Alerts),
-            KeyCode::Char('3') => return self.turn_to(Page::Cluster),
-            KeyCode::Char('4') => return self.turn_to(Page::Queues),
-            KeyCode::Char('5') => return self.turn_to(Page::Jobs),
+            KeyCode::Char(digit @ '1'..='6') => {
+                return self.turn_to(PAGES[digit as usize - '1' as usize].0);
+            }
             KeyCode::Tab => return self.turn(1),
             KeyCode::BackTab => return self.turn(PAGES.len() - 1),
             code => return self.press_on_page(code),
@@ -342,10 +314,23 @@ impl App {
                 KeyCode::Esc => return self.turn_to(Page::Containers),
                 _ => {}
             },
+            (Page::Metrics, _) => return self.press_on_metrics(code),
             (Page::Cluster | Page::Queues | Page::Jobs, _) => {
                 if code == KeyCode::Esc {
                     return self.turn_to(Page::Containers);
                 }
+            }
+        }
+        None
+    }
+
+    fn press_on_metrics(&mut self, code: KeyCode) -> Option<Effect> {
+        match self.metrics.press(code)? {
+            Wish::Load => return self.page_ask().map(Effect::Ask),
+            Wish::Refuse(why) => self.say(why.to_owned(), true),
+            Wish::AddRule(about, mut record) => {
+                (record["ts"], record["by"]) = (self.now_ms.into(), self.by.as_str().into());
+                return Some(Effect::Ask(Ask::Act(Deed::AddRule, about, record.to_string())));
             }
         }
         None
@@ -391,8 +376,8 @@ impl App {
     }
 
     fn turn(&mut self, by: usize) -> Option<Effect> {
-        let at = PAGES.iter().position(|page| *page == self.page).unwrap_or(0);
-        self.turn_to(PAGES[(at + by) % PAGES.len()])
+        let at = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
+        self.turn_to(PAGES[(at + by) % PAGES.len()].0)
     }
 
     fn turn_to(&mut self, page: Page) -> Option<Effect> {
@@ -402,7 +387,18 @@ impl App {
         self.page = page;
         self.scroll = TableState::new();
         self.page_asked_ms = self.now_ms;
-        page.ask().map(Effect::Ask)
+        self.page_ask().map(Effect::Ask)
+    }
+
+    /// Returns the request that is repeated while the current page is shown.
+    fn page_ask(&self) -> Option<Ask> {
+        match self.page {
+            Page::Containers | Page::Alerts => None,
+            Page::Cluster => Some(Ask::Cluster),
+            Page::Queues => Some(Ask::Queues),
+            Page::Jobs => Some(Ask::Jobs),
+            Page::Metrics => Some(Ask::Metrics(self.metrics.question.clone())),
+        }
     }
 
     /// Returns the selected container. If the list does not contain it, returns the first container of the
@@ -437,6 +433,11 @@ impl App {
             (Page::Queues | Page::Jobs, _) => {
                 *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
             }
+            (Page::Metrics, _) => {
+                self.metrics.step(steps);
+                // The next tick loads the chart.
+                self.page_asked_ms = 0;
+            }
             (Page::Cluster, _) => {}
         }
     }
@@ -470,24 +471,4 @@ impl App {
         }
         self.model.take(message, way, self.now_ms)
     }
-}
-
-/// Returns by how many lines a key moves the selection.
-fn steps(code: KeyCode) -> Option<isize> {
-    match code {
-        KeyCode::Down | KeyCode::Char('j') => Some(1),
-        KeyCode::Up | KeyCode::Char('k') => Some(-1),
-        KeyCode::PageDown => Some(PAGE),
-        KeyCode::PageUp => Some(-PAGE),
-        KeyCode::Home | KeyCode::Char('g') => Some(isize::MIN),
-        KeyCode::End | KeyCode::Char('G') => Some(isize::MAX),
-        _ => None,
-    }
-}
-
-/// Returns the position that is `steps` away from `at`, but not outside the list. If `at` is `None`, the steps are
-/// counted from the first position.
-fn moved(at: Option<usize>, count: usize, steps: isize) -> Option<usize> {
-    let last = count.checked_sub(1)?;
-    Some(at.unwrap_or(0).saturating_add_signed(steps).min(last))
 }

@@ -15,6 +15,7 @@ use aklight_consumer::forgotten::Forgotten;
 
 use super::alert::Deed;
 use super::jobs::Jobs;
+use super::metrics::{Listing, Question};
 use super::queues::Queues;
 use super::record::{Key, Payload, ROLLUP, Subject};
 use crate::cluster::View;
@@ -47,6 +48,8 @@ pub enum Ask {
     Queues,
     /// The jobs and their server.
     Jobs,
+    /// Other metrics, and the chart of one.
+    Metrics(Question),
     /// The broker's time.
     Time,
     /// Stores a user's action on an alert. The fields are the action, the alert's name, and the record to
@@ -67,6 +70,8 @@ pub enum BrokerAnswer {
     Queues(Queues),
     /// The jobs and their server.
     Jobs(Jobs),
+    /// Other metrics.
+    Metrics(Listing),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
     /// The broker has stored the user's action on an alert.
@@ -124,6 +129,7 @@ impl Asker {
             }
             Ask::Queues => BrokerAnswer::Queues(self.queues(now_ms).await?),
             Ask::Jobs => BrokerAnswer::Jobs(jobs(&mut client).await?),
+            Ask::Metrics(question) => BrokerAnswer::Metrics(self.metrics(question, now_ms).await?),
             Ask::Time => BrokerAnswer::Time(client.time_ms().await?),
             Ask::Act(deed, about, record) => {
                 client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
@@ -143,6 +149,15 @@ impl Asker {
         // An account may see queues without the right to read the reports.
         let reports = http.get(&format!("/api/last?match={pattern}&from={from}")).await;
         Ok(Queues::new(&queues, reports.as_ref().ok())?)
+    }
+
+    async fn metrics(&self, question: &Question, now_ms: u64) -> anyhow::Result<Listing> {
+        let mut http = self.http.any()?;
+        let mut listing = Listing::new(&http.get(&question.path()).await?);
+        if let Some(row) = listing.rows.get(listing.place(question)) {
+            listing.set_chart(row.topic.clone(), &http.get(&row.chart_path(now_ms)).await?);
+        }
+        Ok(listing)
     }
 
     /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about

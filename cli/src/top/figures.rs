@@ -71,6 +71,20 @@ pub fn in_unit(value: f64, unit: &str) -> String {
     }
 }
 
+/// Formats any number with three digits, as in `0.0123`, `12.3` or `12.3M`.
+pub fn short(value: f64) -> String {
+    let steps = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
+    let (step, suffix) =
+        steps.into_iter().find(|(step, _)| value.abs() >= step * 10.0).unwrap_or((1.0, ""));
+    if value != 0.0 && !(1e-4..1e16).contains(&value.abs()) {
+        return format!("{value:.1e}");
+    }
+    let decimals = (2.0 - (value / step).abs().log10().floor()).clamp(0.0, 6.0) as usize;
+    let text = format!("{:.decimals$}", value / step);
+    let text = if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    format!("{text}{suffix}")
+}
+
 /// Formats a number of CPUs, as in `0.5` or `4`.
 pub fn cpus(value: f64) -> String {
     let text = format!("{value:.2}");

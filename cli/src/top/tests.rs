@@ -15,6 +15,7 @@ use super::app::{App, Effect};
 use super::ask::{Ask, BrokerAnswer, Members};
 use super::draw::{Theme, draw};
 use super::jobs::Jobs;
+use super::metrics::Listing;
 use super::queues::Queues;
 use super::rows::Filter;
 
@@ -406,6 +407,37 @@ fn queues_are_shown_with_their_workers() {
     show_queues(&mut app, &queues, &reports);
     check(&mut app, include_str!("tests/queues.txt"));
     assert!(matches!(app.tick(NOW_MS + 2_000), Some(Ask::Queues)));
+}
+
+#[test]
+fn a_metric_is_searched_and_gets_a_rule() {
+    let mut app = room();
+    press(&mut app, "6/town q");
+    let Some(Effect::Ask(Ask::Metrics(question))) = press(&mut app, "⏎") else {
+        panic!("no request")
+    };
+    assert!(question.path().ends_with("&search=town%20q"));
+    let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
+    let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
+                         { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
+    app.answered(BrokerAnswer::Metrics(Listing::new(
+        &json!({ "records": records, "left_out": 3 }),
+    )));
+    let shown = screen(&mut app, 80, 24).join("\n");
+    for part in ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"]
+    {
+        assert!(shown.contains(part), "{shown}");
+    }
+    assert!(press(&mut app, "↓ax⏎").is_none() && app.notice.is_some());
+    let Some(Effect::Ask(Ask::Act(_, _, record))) = press(&mut app, "a.5⏎") else {
+        panic!("no rule")
+    };
+    let record: Value = serde_json::from_str(&record).expect("JSON");
+    let rule = json!([record["action"], record["rule"], record["match"], record["fire"]]);
+    assert_eq!(
+        rule,
+        json!(["add_rule", "wait_seconds-012345-above", records[1]["topic"], "> 0.5"])
+    );
 }
 
 #[test]

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use aklight_common::client::Message;
+use aklight_common::series;
 use aklight_common::{Offset, PartitionId, Topic};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -243,6 +244,9 @@ impl Engine {
                 }
                 self.judge(topic, &sample, now_ms);
             }
+            // A series may have NaN as a value, or say that it has ended. No rule compares those.
+            (Err(_), _)
+                if series::value(payload).is_some() && series::parts(topic.as_str()).is_some() => {}
             (Err(error), _) if self.expects_samples(topic) => self.report_broken(topic, &error),
             (Err(_), _) => {}
         }

@@ -1,15 +1,16 @@
 //! Describes in plain words what a topic is about: `web on nas` and not `metrics/docker/nas/web/cpu`.
 //!
-//! Topics that AKLight's producers do not write are shown as they are.
+//! Topics that AKLight does not write itself are shown as they are.
 
 use aklight_common::Topic;
 use aklight_common::metrics::Metric;
+use aklight_common::series;
 use aklight_common::topic::unescape;
 
 use crate::rules::About;
 use crate::rules::container::machine_of;
 
-/// Names the container, file system, machine or consumer that a topic is about, for example `web on host1`. Any other
+/// Names the container, file system, machine, consumer or series that a topic is about, for example `web on host1`. Any other
 /// topic is returned unchanged.
 #[must_use]
 pub fn subject(topic: &str) -> String {
@@ -25,7 +26,7 @@ pub fn subject(topic: &str) -> String {
             Some((_, mount)) => format!("{} on {}", text(mount), text(producer)),
             None => text(producer),
         },
-        _ => topic.to_owned(),
+        _ => series::in_words(topic).unwrap_or_else(|| topic.to_owned()),
     }
 }
 
@@ -57,6 +58,7 @@ mod tests {
             ("consumers/consumer1", "consumer1", ""),
             ("consumers/night", "consumer night", ""),
             ("metrics/shop/orders", "metrics/shop/orders", ""),
+            ("metrics/series/a%2Fshop/-/orders_total/1f", "orders_total of a/shop", ""),
             ("not//a topic", "not//a topic", ""),
         ];
         for (topic, who, what) in cases {

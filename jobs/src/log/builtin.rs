@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
+use aklight_common::series::Description;
 use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
 
+use super::piece::label_column;
 use super::snapshot::Snapshot;
 use super::table::{Encoding, TopicTable};
 
@@ -100,10 +102,12 @@ fn column(name: &str) -> Field {
     Field::new(name, kind, true)
 }
 
-/// Returns a column for each plain field of a user's sample.
+/// Returns a column for each plain field of a user's sample, and for each label of a series.
 fn columns_in(payload: &[u8]) -> impl Iterator<Item = Field> {
     let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
-    fields.into_iter().filter(|(name, _)| name != "ts" && name != "topic").filter_map(
+    let Description { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
+    let labels = labels.into_iter().map(|(name, value)| (label_column(name), Value::from(value)));
+    fields.into_iter().chain(labels).filter(|(name, _)| name != "ts" && name != "topic").filter_map(
         |(name, value)| {
             let kind = match value {
                 Value::Number(_) => DataType::Float64,

@@ -7,8 +7,10 @@ use std::io::Write;
 use std::ops::Range;
 
 use aklight_common::Pattern;
+use aklight_common::series::{self, Description};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
+use serde_json::Value;
 
 /// The records that match a pattern in a range of offsets of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +89,9 @@ impl Shape {
                 out.push(b'{');
                 out.extend_from_slice(fields);
                 out.extend_from_slice(if fields.is_empty() { b"" } else { b"," });
+                if topic.starts_with(series::PREFIX) {
+                    write_labels(out, payload);
+                }
                 let Labels { topic, producer, container } = Labels::of(topic);
                 // Writing to a vector cannot fail.
                 for (name, label) in
@@ -103,6 +108,21 @@ impl Shape {
         }
         out.push(b'\n');
     }
+}
+
+/// Appends each label of a series as a field of its own, with a comma after it.
+fn write_labels(out: &mut Vec<u8>, payload: &[u8]) {
+    let Description { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
+    for (name, value) in labels {
+        let _ = write!(out, "{}:{},", Value::from(label_column(name)), Value::from(value));
+    }
+}
+
+/// Returns the column for a label of a series. A label gets a prefix if its name has another meaning in the table.
+pub fn label_column(name: String) -> String {
+    let taken =
+        "ts time value unit topic producer container metric type interval_ms labels late deltas";
+    if taken.split(' ').any(|taken| taken == name) { format!("label_{name}") } else { name }
 }
 
 /// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.

@@ -28,11 +28,12 @@ use super::events::{Action, Happening};
 use super::filter::Filter;
 use super::group::Hierarchies;
 use super::networks::networks;
-use super::pipe::Lines;
 use super::reading::Reading;
 use super::roster::{Kept, Roster};
 use super::shapes::Stats;
 use super::topics::Topics;
+use crate::apps::{LABEL, Target};
+use crate::pipe::Lines;
 use crate::readings::Moment;
 use crate::readings::cpu::Machine;
 use crate::readings::memory;
@@ -122,6 +123,17 @@ impl Containers {
     pub fn without_files(&self) -> impl Iterator<Item = &String> {
         let asked = |container: &Container| matches!(container.source, Source::Engine);
         self.known.iter().filter(move |(_, container)| asked(container)).map(|(id, _)| id)
+    }
+
+    /// Returns the exporters of the running containers that have the label `aklight.scrape`.
+    pub fn targets(&self) -> impl Iterator<Item = Target> {
+        self.known.values().filter_map(|Container { details, .. }| {
+            let label = details.labels.get(LABEL).filter(|_| details.is_running())?;
+            let owner = details.joined_network().and_then(|id| self.known.get(id));
+            let address = owner.map_or(details.address, |owner| owner.details.address)?;
+            let job = details.labels.get("com.docker.compose.service").unwrap_or(&details.name);
+            Target::of_container(label, address, job, &details.name, &self.producer)
+        })
     }
 
     /// Processes a message from the container engine.
@@ -259,6 +271,12 @@ impl Containers {
         }
         container.open(&self.hierarchies, now, &mut self.buffer);
         container.tell_info(now, true, out);
+        let Details { name, labels, .. } = &container.details;
+        if labels.get(LABEL).is_some_and(|label| Target::port_and_path(label).is_none()) {
+            warn!(
+                "the label {LABEL} of {name} is ignored: write a port, as in 9100 or 9100/metrics"
+            );
+        }
         self.known.insert(id, container);
     }
 

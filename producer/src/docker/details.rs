@@ -1,6 +1,7 @@
 //! The description and the state of a container, converted from the container engine's reply.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
@@ -78,6 +79,8 @@ pub struct Details {
     /// The network that was requested for the container, as the container engine names it: `bridge`, `host`,
     /// `container:ID`.
     pub network_mode: String,
+    /// The address at which the machine reaches the container, if it has one.
+    pub address: Option<IpAddr>,
     /// The last lines that the container printed before it most recently ended. Empty if the lines were not
     /// requested.
     pub last_output: String,
@@ -87,7 +90,21 @@ impl Details {
     /// Converts the container engine's reply.
     #[must_use]
     pub fn new(inspected: Inspected) -> Self {
-        let Inspected { id, name, created, restart_count, state, config, host_config } = inspected;
+        let Inspected {
+            id,
+            name,
+            created,
+            restart_count,
+            state,
+            config,
+            host_config,
+            network_settings,
+        } = inspected;
+        let mut networks = network_settings.networks.values();
+        let address = match host_config.network_mode.as_str() {
+            "host" => Some(Ipv4Addr::LOCALHOST.into()),
+            _ => networks.find_map(|network| network.address.parse().ok()),
+        };
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
         let checked = state.health.filter(|_| state.status == RUNNING);
         let health = checked.map(|health| health.status).unwrap_or_default();
@@ -111,6 +128,7 @@ impl Details {
             limit_cpus: limit_cpus(&host_config),
             limit_bytes: u64::try_from(host_config.memory).unwrap_or(0),
             network_mode: host_config.network_mode,
+            address,
             last_output: String::new(),
             id,
         }

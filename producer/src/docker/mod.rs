@@ -11,9 +11,9 @@
 //! The resource use of a container is read from the kernel's own files ([`group`], [`reading`]), because
 //! getting the same values through the engine is many times more expensive. The engine is asked for
 //! these values only if the files are not available (an engine on another machine). [`containers`]
-//! combines both sources and decides which records to write. [`pipe`] writes them.
+//! combines both sources and decides which records to write. [`crate::pipe`] writes them.
 //!
-//! This is the only process of the producer with an async runtime. The runtime is needed by the HTTP
+//! This process has an async runtime, as `app_collector` does. The runtime is needed by the HTTP
 //! client library, and it keeps requests to the engine from delaying measurements. The runtime is
 //! created after the fork and has one thread, and this process never forks. The parent has no runtime,
 //! because a process that forks must have no other threads.
@@ -30,7 +30,6 @@ pub mod filter;
 pub mod group;
 pub mod networks;
 mod output;
-pub mod pipe;
 pub mod question;
 pub mod reading;
 pub mod requests;
@@ -52,14 +51,15 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::apps::Apps;
+use crate::pipe::Lines;
 use crate::readings::{Moment, Root};
 use crate::record::{Tally, tally_line};
 use crate::ticker::Ticker;
-use containers::Containers;
+use containers::{Containers, News};
 use engine::Address;
 use filter::Filter;
 use group::Hierarchies;
-use pipe::Lines;
 use watcher::{Asked, Watcher};
 
 /// The maximum number of messages from the container engine that wait to be processed. Normally, fewer messages
@@ -86,6 +86,8 @@ pub struct Watch {
     pub folder: PathBuf,
     /// Whether to report the last output of a container that ended abnormally.
     pub output: bool,
+    /// The time between two scrapes of a container with the label `aklight.scrape`.
+    pub scrape_every: Duration,
 }
 
 /// Runs the container collector until its parent process ends.
@@ -123,6 +125,7 @@ async fn collect(
     let hierarchies = Hierarchies::find(watch.host.clone());
     let mut containers = Containers::new(watch, hierarchies, interval_us);
     let mut lines = Lines::default();
+    let mut apps = Apps::new(clock, watch.scrape_every);
     let (sender, mut news) = mpsc::channel(NEWS_MAX);
     let asked = Asked::default();
     let interval = Duration::from_micros(interval_us);
@@ -135,10 +138,15 @@ async fn collect(
         tokio::select! {
             biased;
             Some(news) = news.recv() => {
+                let is_change = !matches!(news, News::Measured(..));
                 containers.take(news, now(), &mut lines);
+                if is_change {
+                    apps.scrape(containers.targets().collect());
+                }
                 *asked.borrow_mut() = containers.without_files().cloned().collect();
             }
             never = &mut watching => match never {},
+            () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }
         if ticker.due(clock.monotonic_us()) {

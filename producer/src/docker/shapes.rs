@@ -109,6 +109,26 @@ pub struct Inspected {
     /// The container's limits and its network.
     #[serde(deserialize_with = "lenient")]
     pub host_config: HostConfig,
+    /// The container's addresses.
+    #[serde(deserialize_with = "lenient")]
+    pub network_settings: NetworkSettings,
+}
+
+/// The networks that a container is connected to.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkSettings {
+    /// The networks by name.
+    #[serde(deserialize_with = "lenient")]
+    pub networks: BTreeMap<String, Connection>,
+}
+
+/// A container's connection to one network.
+#[derive(Debug, Default, Deserialize)]
+pub struct Connection {
+    /// The IPv4 address; empty while the container does not run.
+    #[serde(rename = "IPAddress", default, deserialize_with = "lenient")]
+    pub address: String,
 }
 
 /// The state of a container.

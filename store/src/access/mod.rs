@@ -3,6 +3,7 @@
 //! ```text
 //! door ─▶ store.access(caller) ─┬─ writer, write      records in
 //!                               ├─ reading            records out: live, newest, scans, by time
+//!                               ├─ series             topics by name, for metrics with labels
 //!                               ├─ consumers          registered consumers, and their positions
 //!                               ├─ queue, queues      work queues
 //!                               ├─ topics             created and deleted topics
@@ -18,6 +19,7 @@ mod accounts;
 mod consumers;
 mod queues;
 mod reading;
+mod series;
 mod topics;
 
 use std::collections::HashMap;

@@ -273,7 +273,7 @@ impl Access {
 
 /// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
 /// of bytes that may still be read.
-pub struct Spans<'a>(Vec<(&'a Partition, Names, usize)>);
+pub struct Spans<'a>(pub(super) Vec<(&'a Partition, Names, usize)>);
 
 impl Spans<'_> {
     /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, ordered by

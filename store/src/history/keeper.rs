@@ -14,6 +14,7 @@ use std::time::Duration;
 use aklight_common::Pattern;
 use aklight_common::metrics::charted_fields;
 use aklight_common::record::Record;
+use aklight_common::series;
 use aklight_common::topic::check_topic;
 use tokio::time::sleep;
 
@@ -44,6 +45,10 @@ const LATE_MS: u64 = 24 * HOUR_MS;
 /// The maximum number of topics that are read at once. The new 30-day rollups of this many topics take about 3 MB of
 /// memory.
 const TOGETHER: usize = 128;
+
+/// The two values above for series. They have no shorter rollups, so each read goes through all their samples.
+const SERIES_LATE_MS: u64 = HOUR_MS;
+const SERIES_TOGETHER: usize = 1024;
 
 /// The 30-day rollups are stored in batches of about this many bytes. This matches the size of the largest chunk of
 /// records that the broker reads from a client at once.
@@ -88,22 +93,28 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
         samples.into_iter().map(|newest| (newest.topic, None)).collect();
     for month in newest(&store.partitions, &MONTHS.patterns(&of_samples)) {
         let topic = MONTHS.topic_of_samples(&month.topic).to_owned();
-        last_ms.insert(topic, Some(month.time_us / 1000));
+        // The labels of a series are in its samples, so its hours are of no use without them.
+        if !topic.starts_with(series::PREFIX) || last_ms.contains_key(&topic) {
+            last_ms.insert(topic, Some(month.time_us / 1000));
+        }
     }
     read.retain(|topic, _| last_ms.contains_key(topic));
     let due = last_ms.into_iter().filter_map(|(topic, month_ms)| {
         let Some(last_ms) = month_ms.max(read.get(&topic).copied()) else {
             return Some((0, topic));
         };
-        let from = (last_ms - last_ms % HOUR_MS).saturating_sub(LATE_MS);
+        let late_ms = if topic.starts_with(series::PREFIX) { SERIES_LATE_MS } else { LATE_MS };
+        let from = (last_ms - last_ms % HOUR_MS).saturating_sub(late_ms);
         (now_ms >= last_ms.saturating_add(every_ms)).then_some((from, topic))
     });
     let mut due: Vec<_> = due.collect();
-    due.sort_unstable();
+    let kind = |(from, topic): &(u64, String)| (*from == 0, topic.starts_with(series::PREFIX));
+    due.sort_unstable_by(|one, other| (kind(one), one).cmp(&(kind(other), other)));
     // A topic without a 30-day rollup has the start time 0, so it needs the whole log. These topics are read
     // separately, because the others need only the recent part.
-    for alike in due.chunk_by(|(one, _), (next, _)| (*one == 0) == (*next == 0)) {
-        for some in alike.chunks(TOGETHER) {
+    for alike in due.chunk_by(|one, next| kind(one) == kind(next)) {
+        let (_, are_series) = kind(&alike[0]);
+        for some in alike.chunks(if are_series { SERIES_TOGETHER } else { TOGETHER }) {
             let from = some.first().map_or(0, |(from, _)| *from);
             let topics: Vec<_> = some.iter().map(|(_, topic)| topic.clone()).collect();
             write(store, topics.clone(), from..now_ms - now_ms % HOUR_MS).await?;

@@ -20,6 +20,7 @@
 //! then be missing.
 
 mod definitions;
+mod hours;
 mod keeper;
 mod month;
 mod series;
@@ -40,6 +41,8 @@ use crate::store::Store;
 use month::Month;
 use series::SAMPLED;
 
+pub use hours::Hour;
+pub(crate) use hours::deleted_hours;
 pub use keeper::keep;
 pub use series::{Grid, Series};
 
@@ -302,9 +305,7 @@ impl Reading<'_> {
     ) -> Result<(), StoreError> {
         let grid = self.question.grid;
         let patterns = kind.patterns(&self.question.patterns);
-        let test = |topic: &str| {
-            patterns.iter().any(|p| p.matches(topic)) && test(kind.topic_of_samples(topic))
-        };
+        let test = |topic: &str| test(kind.topic_of_samples(topic));
         let wanted = Wanted { patterns: &patterns, test: &test };
         let add = |part: &mut Part, topic: &str, ts: u64, payload: &Value| {
             let topic = kind.topic_of_samples(topic);

@@ -217,11 +217,12 @@ pub(super) fn extremes(field: &str) -> [String; 2] {
     }
 }
 
-/// Rounds to three decimals, because a chart shows no more, and rounding shortens the reply. A number is
-/// returned unchanged if multiplying it by 1000 overflows. Such a large number has no decimals anyway.
+/// Rounds to three decimals, because a chart shows no more, and rounding shortens the reply. A number below 0.1 keeps
+/// three digits, so that a latency in seconds does not become 0. A number that would overflow is returned unchanged.
 pub(super) fn rounded(value: f64) -> f64 {
-    let thousandths = (value * 1000.0).round();
-    if thousandths.is_finite() { thousandths / 1000.0 } else { value }
+    let scale = 10_f64.powf((2.0 - value.abs().log10().floor()).max(3.0));
+    let scaled = (value * scale).round();
+    if scaled.is_finite() { scaled / scale } else { value }
 }
 
 #[cfg(test)]

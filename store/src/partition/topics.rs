@@ -96,6 +96,16 @@ impl Topics {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
+    /// Returns the statistics of those of these topics that the partition has.
+    #[must_use]
+    pub fn among(&self, topics: &[&str]) -> Vec<(String, TopicStats)> {
+        let state = self.state.read();
+        let find = |topic: &&str| {
+            state.stats.get(topic.as_bytes()).map(|stats| ((*topic).to_owned(), *stats))
+        };
+        topics.iter().filter_map(find).collect()
+    }
+
     /// Returns the topics that match a pattern, with their statistics.
     #[must_use]
     pub fn matching(&self, pattern: &Pattern) -> Vec<(String, TopicStats)> {

@@ -69,6 +69,14 @@ pub fn newest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<Newest> {
     all.into_iter().collect()
 }
 
+/// Like [`newest`], for topics that are given by name.
+#[must_use]
+pub fn newest_of(partitions: &Partitions, topics: &[&str]) -> Vec<Newest> {
+    let mut all = AllNewest::default();
+    partitions.iter().for_each(|partition| all.add(partition, partition.topics.among(topics)));
+    all.into_iter().collect()
+}
+
 /// Passes the records listed in `all` to `sink` in the order of the log, and returns how many were passed. Each batch
 /// is read only once, however many of the records it holds. Records that were deleted or damaged in the meantime are
 /// skipped.

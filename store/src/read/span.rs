@@ -44,8 +44,17 @@ impl Names {
         let matching = patterns.iter().flat_map(|pattern| partition.topics.matching(pattern));
         let wanted =
             matching.filter(|(topic, stats)| stats.last_time_us >= since_us && test(topic));
-        let names: HashSet<_> =
-            wanted.map(|(topic, _)| topic.into_bytes().into_boxed_slice()).collect();
+        Self::new(wanted.map(|(topic, _)| topic))
+    }
+
+    /// Returns those of these topics that the partition has.
+    #[must_use]
+    pub fn among(partition: &Partition, topics: &[&str]) -> Self {
+        Self::new(partition.topics.among(topics).into_iter().map(|(topic, _)| topic))
+    }
+
+    fn new(topics: impl Iterator<Item = String>) -> Self {
+        let names = topics.map(|topic| topic.into_bytes().into_boxed_slice()).collect();
         let beginning = Finder::new(&beginning(&names)).into_owned();
         Self { names, beginning }
     }

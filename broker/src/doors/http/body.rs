@@ -22,6 +22,9 @@ const BODY_BYTES_MAX: usize = 4096;
 /// is not ASCII, as the AWS SDK for Python does.
 pub(super) const MESSAGES_BYTES_MAX: usize = (3 << 20) + (64 << 10);
 
+/// The maximum length of a form with a PromQL query. Grafana may write a thousand names of containers into one.
+pub(super) const QUERY_BYTES_MAX: usize = 64 << 10;
+
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
 pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
     read_up_to(body, BODY_BYTES_MAX).await
@@ -32,7 +35,8 @@ pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
     read_up_to(body, MESSAGES_BYTES_MAX).await
 }
 
-async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
+/// Like [`read`], with another limit.
+pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let refusal =
         || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
     // A body that is announced as too long stays unread, so that it can be discarded.

@@ -165,9 +165,11 @@ pub(super) enum Turn {
     Accounts,
     /// Logins with a password or a link. Every stranger can send them, so no other kind shares their turns.
     Logins,
-    /// Requests that send, receive or follow messages. They may wait for minutes and have bodies of up to
+    /// Requests that send, receive or follow messages or metrics. They may wait for minutes and have bodies of up to
     /// [`body::MESSAGES_BYTES_MAX`]. Only the number of their connections is limited.
     Messages,
+    /// Like [`Self::Questions`], whose turns they share, with a body of up to [`body::QUERY_BYTES_MAX`].
+    Queries,
 }
 
 /// The maximum number of concurrent requests of each kind, in the order of [`Turn`].
@@ -226,8 +228,10 @@ impl Turns {
         lease: &Lease,
         content: &mut Body,
     ) -> Result<Bytes, Problem> {
-        if !matches!(turn, Some(Turn::Messages)) {
-            return body::read(content).await;
+        match turn {
+            Some(Turn::Messages) => {}
+            Some(Turn::Queries) => return body::read_up_to(content, body::QUERY_BYTES_MAX).await,
+            _ => return body::read(content).await,
         }
         let is_short = content.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
         if is_short || lease.held.long_body.lock().is_some() {
@@ -251,7 +255,11 @@ impl Turns {
         lease: &Lease,
         answer: impl Future<Output = Response>,
     ) -> Response {
-        let Some(kind) = turn else { return answer.await };
+        let kind = match turn {
+            None => return answer.await,
+            Some(Turn::Queries) => Turn::Questions,
+            Some(kind) => kind,
+        };
         if let Err(problem) = self.seat(turn, lease) {
             return problem.into_response();
         }

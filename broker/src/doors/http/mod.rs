@@ -3,6 +3,8 @@
 //!
 //! - `/livez`, `/readyz`, `/debug/events`: `health`
 //! - `/metrics`: `metrics`
+//! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`
+//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`: `families`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and what people do about alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
@@ -23,15 +25,18 @@ mod cluster;
 mod credential;
 mod detached;
 mod docs;
+mod families;
 mod following;
 mod guard;
 mod health;
+mod ingest;
 mod limited;
 mod messages;
 mod metrics;
 mod page;
 mod plain;
 mod problem;
+mod prometheus;
 mod routes;
 mod schemas;
 mod sqs;
@@ -72,6 +77,7 @@ use crate::tls::Acceptor;
 use api::Api;
 use detached::Detached;
 use guard::Guard;
+use ingest::Ingest;
 use limited::connection::{LimitedConnection, accept};
 use limited::{Lease, Turns};
 use messages::stream::Streams;
@@ -102,6 +108,7 @@ pub(crate) struct Common {
     /// The answers that workers have not read yet, over REST and SQS.
     unread: Arc<Unread>,
     metrics: Metrics,
+    ingest: Ingest,
     sqs: Sqs,
 }
 
@@ -174,6 +181,7 @@ impl HttpDoor {
             streams: Streams::default(),
             unread: Arc::default(),
             metrics: Metrics::new(&telemetry.stats, config.metric_names),
+            ingest: Ingest::new(&config),
             sqs: Sqs::default(),
             events: telemetry.events,
             started: store,

@@ -44,7 +44,7 @@ macro_rules! asset {
 
 const INDEX: Asset = asset!("index.html", HTML);
 
-const ASSETS: [Asset; 40] = [
+const ASSETS: [Asset; 41] = [
     asset!("style.css", CSS),
     asset!("views.css", CSS),
     asset!("icon.svg", SVG),
@@ -74,6 +74,7 @@ const ASSETS: [Asset; 40] = [
     asset!("records.js", SCRIPT),
     asset!("reload.js", SCRIPT),
     asset!("scale.js", SCRIPT),
+    asset!("series.js", SCRIPT),
     asset!("shares.js", SCRIPT),
     asset!("span.js", SCRIPT),
     asset!("spark.js", SCRIPT),

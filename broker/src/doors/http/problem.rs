@@ -67,6 +67,12 @@ impl Problem {
         answer
     }
 
+    /// Makes a temporary failure say when to try again.
+    pub(super) fn with_retry_after(self) -> Self {
+        let is_passing = self.status == StatusCode::SERVICE_UNAVAILABLE;
+        Self { wait: self.wait.or(is_passing.then_some(Duration::ZERO)), ..self }
+    }
+
     /// Creates the error for an invalid request.
     pub(super) fn nonsense(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)

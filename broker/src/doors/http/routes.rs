@@ -19,8 +19,10 @@ use utoipa::OpenApi;
 use super::admission::{self, Entrance, Needs};
 use super::api::{actions, forget, history, last, live, own, records};
 use super::auth::{accounts, login, oauth, public_keys, sessions};
+use super::ingest::{otlp, remote_write};
 use super::limited::Turn;
 use super::messages::{consumers, queues, stream, tasks, topics};
+use super::prometheus::{alerts, labels, query};
 use super::{Shared, cluster, docs, health, metrics, page, sqs};
 
 /// One route of the HTTP interface.
@@ -55,7 +57,32 @@ macro_rules! delete { ($($row:tt)*) => { row!(delete, "DELETE", $($row)*) } }
 /// Returns all routes.
 #[must_use]
 pub fn routes() -> Vec<Route> {
-    of_the_broker().into_iter().chain(of_messages()).collect()
+    of_the_broker().into_iter().chain(of_messages()).chain(of_metrics()).collect()
+}
+
+/// Returns the routes of OpenTelemetry and Prometheus.
+fn of_metrics() -> Vec<Route> {
+    use Turn::{Messages, Queries};
+    let (reader, writer) = (Needs::SomeRight(Read), Needs::SomeRight(Write));
+    vec![
+        post!("/v1/metrics", writer, otlp::export).among(Messages),
+        post!("/api/v1/write", writer, remote_write::write).among(Messages),
+        get!("/api/v1/query", reader, query::instant).among(Queries),
+        post!("/api/v1/query", reader, query::instant_form).among(Queries),
+        get!("/api/v1/query_range", reader, query::range).among(Queries),
+        post!("/api/v1/query_range", reader, query::range_form).among(Queries),
+        get!("/api/v1/series", reader, labels::series).among(Queries),
+        post!("/api/v1/series", reader, labels::series_form).among(Queries),
+        get!("/api/v1/labels", reader, labels::names).among(Queries),
+        post!("/api/v1/labels", reader, labels::names_form).among(Queries),
+        get!("/api/v1/label/{name}/values", reader, labels::values).among(Queries),
+        post!("/api/v1/label/{name}/values", reader, labels::values_form).among(Queries),
+        get!("/api/v1/metadata", reader, labels::metadata).among(Queries),
+        post!("/api/v1/metadata", reader, labels::metadata_form).among(Queries),
+        get!("/api/v1/rules", reader, alerts::rules).among(Queries),
+        post!("/api/v1/rules", reader, alerts::rules_form).among(Queries),
+        get!("/api/v1/status/buildinfo", reader, query::build).among(Queries),
+    ]
 }
 
 /// Returns the routes for topics and queues.

@@ -23,6 +23,8 @@ pub enum Scale {
     Percent,
     /// Bytes per second.
     Bytes,
+    /// Any number, also a negative one.
+    Plain,
 }
 
 impl Scale {
@@ -31,6 +33,7 @@ impl Scale {
         match self {
             Self::Percent => format!("{:>5}", format!("{}%", figures::whole(value))),
             Self::Bytes => format!("{:>5}", figures::bytes(value)),
+            Self::Plain => format!("{:>6}", figures::short(value)),
         }
     }
 
@@ -38,6 +41,7 @@ impl Scale {
     fn top(self, highest: f64) -> f64 {
         match self {
             Self::Percent => round_up(highest.max(PERCENT_LEAST)),
+            Self::Plain => round_up(if highest > 0.0 { highest } else { 1.0 }),
             Self::Bytes => {
                 let highest = highest.max(BYTES_LEAST);
                 let unit = 1024_f64.powf(highest.log(1024.0).floor());
@@ -81,6 +85,8 @@ pub fn draw(theme: Theme, picture: Picture<'_>, now_ms: u64, frame: &mut Frame<'
     let top = picture.scale.top(highest);
     // The top of the axis is limited to `most`, the value for full use of the resource, unless a sample is higher.
     let top = picture.most.filter(|most| highest <= *most).map_or(top, |most| top.min(most));
+    let lowest = pieces.iter().flat_map(|(points, _)| points).map(|(_, y)| *y).fold(0.0, f64::min);
+    let bottom = if lowest < 0.0 { -round_up(-lowest) } else { 0.0 };
     let datasets = pieces
         .iter()
         .map(|(points, style)| {
@@ -97,9 +103,9 @@ pub fn draw(theme: Theme, picture: Picture<'_>, now_ms: u64, frame: &mut Frame<'
         .bounds([0.0, picture.span_ms as f64])
         .style(theme.track())
         .labels([Span::styled(picture.from.clone(), quiet), Span::styled("now", quiet)]);
-    let y = Axis::default().bounds([0.0, top]).style(theme.track()).labels([
-        label(0.0),
-        label(top / 2.0),
+    let y = Axis::default().bounds([bottom, top]).style(theme.track()).labels([
+        label(bottom),
+        label(bottom.midpoint(top)),
         label(top),
     ]);
     let block = Block::new()

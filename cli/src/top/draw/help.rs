@@ -8,9 +8,9 @@ use ratatui::widgets::{Block, Clear, Padding};
 use super::theme::Theme;
 
 /// Every key with what it does; a line without a key is a heading.
-const KEYS: [(&str, &str); 19] = [
+const KEYS: [(&str, &str); 20] = [
     ("", "Everywhere"),
-    ("1-5  tab", "containers, alerts, cluster, queues, jobs; next page"),
+    ("1-6  tab", "containers, alerts, cluster, queues, jobs, metrics"),
     ("↑ ↓  j k", "select; PgUp PgDn Home End (g G) go further"),
     ("esc  ←", "go back from a container, a filter, another page"),
     ("ctrl-z", "suspend; fg resumes"),
@@ -25,6 +25,7 @@ const KEYS: [(&str, &str); 19] = [
     ("", "Alerts"),
     ("a", "acknowledge: you take care of it"),
     ("m  u", "mute for an hour, unmute"),
+    ("", "Metrics: / searches, a adds a rule for the selected one"),
     ("", "Signs"),
     ("▲", "an alert fires over this container"),
     ("grey", "no sample for 10 s; hidden after an hour"),

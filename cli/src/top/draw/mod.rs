@@ -13,6 +13,7 @@ mod help;
 mod hosts;
 mod jobs;
 mod list;
+mod metrics;
 mod queues;
 mod theme;
 
@@ -21,8 +22,10 @@ use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::Paragraph;
 
-use super::app::{App, Link, PAGES, Page};
+use super::app::{App, Link};
 use super::figures;
+use super::metrics::Typing;
+use super::pages::{PAGES, Page};
 use super::rows::{self, Tone};
 
 pub use theme::Theme;
@@ -50,6 +53,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Cluster, _) => cluster::draw(app, theme, frame, page),
         (Page::Queues, _) => queues::draw(app, theme, frame, page),
         (Page::Jobs, _) => jobs::draw(app, theme, frame, page),
+        (Page::Metrics, _) => metrics::draw(app, theme, frame, page),
     }
     footer(app, theme, frame, bottom);
     if app.help {
@@ -68,11 +72,10 @@ fn too_small(frame: &mut Frame<'_>) {
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let right = link(app, theme, usize::from(area.width) / 2);
-    let mut left = pages(app, theme, area.width, true);
     // A warning matters more than the names of the other pages.
-    if left.width() + right.width() > usize::from(area.width) {
-        left = pages(app, theme, area.width, false);
-    }
+    let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
+    let left = (1..=PAGES.len()).rev().map(|named| pages(app, theme, area.width, named)).find(fits);
+    let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));
     let right_width = u16::try_from(right.width()).unwrap_or(area.width);
     let halves = [Constraint::Min(1), Constraint::Length(right_width)];
     let [at_left, at_right] = Layout::horizontal(halves).areas(area);
@@ -80,18 +83,17 @@ fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(right, at_right);
 }
 
-/// Returns the pages and the counts. Without `has_names`, all pages but the current one are shown as numbers.
-fn pages(app: &App, theme: Theme, width: u16, has_names: bool) -> Line<'static> {
+/// Returns the pages and the counts. Only the first `named` pages and the current one have names beside their numbers.
+fn pages(app: &App, theme: Theme, width: u16, named: usize) -> Line<'static> {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
     let mut left = Vec::new();
     if width >= WIDTH_WIDE {
         left.push(Span::styled(" aklight ", theme.accent()));
     }
-    let names = ["Containers", "Alerts", "Cluster", "Queues", "Jobs"];
-    for ((page, name), number) in PAGES.iter().zip(names).zip(1..) {
+    for ((page, name), number) in PAGES.iter().zip(1..) {
         let style = if *page == app.page { theme.selected() } else { theme.quiet() };
         left.push(Span::styled(format!(" {number} "), style));
-        if has_names || *page == app.page {
+        if number <= named || *page == app.page {
             left.push(Span::styled(format!("{name} "), style));
         }
         if *page == Page::Alerts && firing > 0 {
@@ -141,17 +143,9 @@ fn link(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
 }
 
 fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    if app.typing {
-        let text = format!(" / {}", app.filter.text());
+    if let Some((text, hint)) = prompt(app, theme) {
         let typed = Line::raw(text.clone());
         let cursor = u16::try_from(typed.width()).unwrap_or(area.width).min(area.width - 1);
-        let hint = match app.filter.mistake() {
-            Some(mistake) => Span::styled(format!("   {mistake}"), theme.tone(Tone::Warn)),
-            None => {
-                let hint = "   part of a name, image or state; or a pattern: metrics/docker/+/db/#";
-                Span::styled(hint, theme.quiet())
-            }
-        };
         frame.render_widget(Line::from(vec![Span::styled(text, theme.accent()), hint]), area);
         frame.set_cursor_position((area.x + cursor, area.y));
         return;
@@ -171,6 +165,7 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             &[("↑↓", "select"), ("a", "acknowledge"), ("m", "mute 1h"), ("u", "unmute")]
         }
         (Page::Cluster, _) => &[],
+        (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],
         (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
     };
     let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
@@ -180,6 +175,27 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         spans.push(Span::styled(format!(" {word} "), theme.quiet()));
     }
     frame.render_widget(Line::from(spans), area);
+}
+
+/// Returns what the user is typing, and a hint for it.
+fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
+    let (text, hint) = match &app.metrics.typing {
+        Some(Typing::Search) => {
+            (format!(" / {}", app.metrics.question.search), "words in the name or the labels")
+        }
+        Some(Typing::Limit(text)) => {
+            (format!(" alert me when it is {text}"), "as in > 90 or < 0.5")
+        }
+        None if app.typing => (
+            format!(" / {}", app.filter.text()),
+            "part of a name, image or state; or a pattern: metrics/docker/+/db/#",
+        ),
+        None => return None,
+    };
+    let mistake = app.filter.mistake().filter(|_| app.typing);
+    let (hint, style) =
+        mistake.map_or((hint, theme.quiet()), |mistake| (mistake, theme.tone(Tone::Warn)));
+    Some((text, Span::styled(format!("   {hint}"), style)))
 }
 
 /// Returns a horizontal separator line that contains the title of the section below it.

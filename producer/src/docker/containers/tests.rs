@@ -64,6 +64,7 @@ impl Scene {
 
     fn containers(tree: &Tree, filter: &Filter, folder: &TempDir) -> Containers {
         let watch = Watch {
+            scrape_every: std::time::Duration::from_secs(15),
             output: true,
             producer: "p".to_owned(),
             address: None,

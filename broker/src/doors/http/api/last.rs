@@ -39,6 +39,9 @@ pub(crate) struct LastQuery {
     /// Only records whose payload has a text in a field, as in `state=firing`.
     #[param(value_type = Option<String>)]
     r#where: Option<Where>,
+    /// Words with spaces between them. Each must occur in the topic or the payload, in any case of letters. With this
+    /// parameter, `limit` keeps the first topics by name.
+    search: Option<String>,
     /// Patterns of topics to leave out.
     #[param(value_type = Option<String>)]
     except: Option<Patterns>,
@@ -68,6 +71,15 @@ impl Where {
     }
 }
 
+/// Whether each of the words, which are in small letters, occurs in the topic or the payload.
+fn has_words(record: &Record<'_>, words: &str) -> bool {
+    words.is_empty() || {
+        let text =
+            format!("{} {}", record.topic, String::from_utf8_lossy(record.payload)).to_lowercase();
+        words.split_whitespace().all(|word| text.contains(word))
+    }
+}
+
 /// Returns the newest record of each topic, ordered by topic.
 #[utoipa::path(get, path = "/api/last", params(LastQuery),
     responses((status = 200, description = "The records", body = Records)))]
@@ -76,7 +88,7 @@ pub(crate) async fn answer(
     Visitor(store): Visitor,
     asked: Asked<LastQuery>,
 ) -> Result<Response, Problem> {
-    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, except } =
+    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } =
         parameters(asked)?;
     let from_us = from.map_or(0, |Moment(ms)| ms * 1000);
     let read = api.read(store, move |store| {
@@ -86,25 +98,34 @@ pub(crate) async fn answer(
         all.retain(|newest| newest.time_us >= from_us && is_left(&newest.topic));
         // The records are sorted newest first. So if the reply cannot hold them all, it omits the topics that have been
         // idle for longest.
-        all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
+        if search.is_none() {
+            all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
+        }
+        let words = search.as_deref().unwrap_or_default().to_lowercase();
+        let is_filtered = r#where.is_some() || !words.is_empty();
         let limit = limit.unwrap_or(usize::MAX);
         let (mut by_name, mut bytes) = (BTreeMap::new(), 0);
         for some in all.chunks(TOGETHER) {
             let is_full = by_name.len() >= limit || bytes >= ANSWER_BYTES_MAX;
-            if is_full && r#where.is_none() {
+            if is_full && !is_filtered {
                 listing.leave_out(some.len());
                 continue;
             }
             let mut found = Vec::new();
             let mut add = |_, _, record: &Record<'_>| {
-                if r#where.as_ref().is_none_or(|wanted| wanted.holds_of(record.payload)) {
+                if r#where.as_ref().is_none_or(|it| it.holds_of(record.payload))
+                    && has_words(record, &words)
+                {
                     let mut shown = Vec::new();
                     put_record(&mut shown, record);
                     found.push((record.time_us, record.topic.to_owned(), shown));
                 }
             };
             store.show(some, &mut add)?;
-            found.sort_unstable_by_key(|(time_us, ..)| Reverse(*time_us));
+            found.sort_unstable_by(|one, other| match search {
+                Some(_) => one.1.cmp(&other.1),
+                None => other.0.cmp(&one.0),
+            });
             for (_, topic, shown) in found {
                 if by_name.len() < limit && bytes < ANSWER_BYTES_MAX {
                     bytes += shown.len();

@@ -75,7 +75,7 @@ impl Api {
 
     /// Replies with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
     /// acknowledged before the request.
-    async fn read<F>(&self, store: Access, read: F) -> Result<Response, Problem>
+    pub(super) async fn read<F>(&self, store: Access, read: F) -> Result<Response, Problem>
     where
         F: FnOnce(&Access) -> Result<Vec<u8>, Problem> + Send + 'static,
     {

@@ -10,9 +10,9 @@ use aklight_common::jobs::{Lease, SERVER, STATUS, Stage, State, Status};
 use aklight_common::record::Record;
 use aklight_store::{Access, StoreError};
 
-use super::containers::readable;
 use super::exposition::Kind::{Counter, Gauge};
 use super::exposition::{Exposition, Family, Labels};
+use crate::doors::http::families::readable;
 
 const STATE: Family = ("aklight_job_state", Gauge, "1 for the state that the job is in.");
 const TASKS: Family = ("aklight_job_tasks", Gauge, "Tasks of the present run, or of the last one.");

@@ -33,6 +33,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::Semaphore;
 
+use super::families::readable;
 use super::problem::Problem;
 use super::{Shared, Visitor};
 use crate::config::MetricNames;
@@ -110,7 +111,7 @@ pub(super) async fn answer(
 ) -> Result<Response, Problem> {
     let metrics = &shared.metrics;
     let rights = store.caller().check("GET /metrics", "read metrics/docker/#", |rights| {
-        containers::readable(rights, containers::SAMPLES).is_some()
+        readable(rights, containers::SAMPLES).is_some()
             || queues::may_see_any(rights)
             || jobs::may_see_any(rights)
     })?;

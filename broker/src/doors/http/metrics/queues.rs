@@ -9,9 +9,9 @@ use aklight_common::record::Record;
 use aklight_common::worker::{BreakerState, REPORTS, Report, SHOWN_MS, names_in};
 use aklight_store::{Access, StoreError};
 
-use super::containers::readable;
 use super::exposition::Kind::{Counter, Gauge};
 use super::exposition::{Exposition, Family, Labels};
+use crate::doors::http::families::readable;
 
 const MESSAGES: Family = ("aklight_queue_messages", Gauge, "Unfinished messages, by state.");
 const SENT: Family = ("aklight_queue_sent_total", Counter, "Messages that the queue has accepted.");

@@ -35,9 +35,10 @@ export function count(value) {
   return is(value) ? Math.round(value).toLocaleString('en') : NONE;
 }
 
-/** Formats a number briefly: large numbers with k, M or G, others with at most two decimal places. */
+/** Formats a number briefly: large numbers with k, M or G, others with two decimal places or two digits. */
 export function short(value) {
   if (!is(value)) return NONE;
+  if (Math.abs(value) < 0.1) return String(Number(value.toPrecision(2)));
   return Math.abs(value) >= 10000 ? scaled(value, 1000, ['', 'k', 'M', 'G']).trim() : String(Math.round(value * 100) / 100);
 }
 

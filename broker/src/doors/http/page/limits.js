@@ -18,8 +18,9 @@ export function drawn({ fire, rule }) {
 const rounded = (value) => Number(value.toPrecision(2));
 
 export class Limits {
-  constructor(store, topic) {
-    Object.assign(this, { store, topic, highest: 0, known: new Map() });
+  /** `name` is the beginning of the names of the rules. */
+  constructor(store, topic, name) {
+    Object.assign(this, { store, topic, name, highest: 0, known: new Map() });
     this.list = el('ul', { class: 'watching' });
     this.side = el('select', { 'aria-label': 'Side' }, Object.entries(WORDS).map(([value, word]) => el('option', { value }, word)));
     this.value = el('input', { type: 'number', step: 'any', required: true, 'aria-label': 'Limit' });
@@ -61,7 +62,7 @@ export class Limits {
   async add(event) {
     event.preventDefault();
     const sign = this.side.value;
-    const rule = `${this.topic.split('/').slice(1).join('-')}-${WORDS[sign]}`;
+    const rule = `${this.name}-${WORDS[sign]}`;
     const fire = `${sign} ${this.value.value}`;
     const sent = await this.send({ action: 'add_rule', rule, match: this.topic, fire });
     if (!sent) return;

@@ -1,5 +1,5 @@
-// The view of the user's own metrics: every topic under metrics/ that no producer writes, with its chart and its
-// limits.
+// The view of the other metrics, with their charts and limits: the user's own numbers, and the series that are selected
+// in their list.
 
 import { get, isClosed } from './api.js';
 import { Chart } from './chart.js';
@@ -8,6 +8,7 @@ import { inUnit, moment } from './format.js';
 import { history } from './history.js';
 import { Limits, drawn } from './limits.js';
 import { isNumber, read } from './records.js';
+import { SERIES, SeriesList } from './series.js';
 import { Span } from './span.js';
 
 // The interval in milliseconds at which topics and their history are loaded.
@@ -24,46 +25,54 @@ export class Own {
     this.trouble = el('p', { class: 'none', role: 'status', hidden: true });
     this.list = el('section', { class: 'charts', 'aria-label': 'Your metrics' });
     this.further = el('ul');
-    const address = `${location.origin}${location.pathname}metrics/shop/orders`;
+    // The history of a long span changes little with one sample.
+    this.series = new SeriesList(store, (isByUser) => (isByUser || (this.span.isLive && !this.newest)) && this.load());
+    const home = `${location.origin}${location.pathname}`;
+    const address = `${home}metrics/shop/orders`;
     this.root = el('div', { class: 'stack-large' },
-      el('div', { class: 'heading' }, el('h1', {}, 'Your metrics'), this.span.root), this.trouble, this.list, this.further,
+      el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.span.root), this.trouble, this.list, this.further, this.series.root,
       el('section', { class: 'card padded' },
         el('h2', {}, 'Send a number'),
         el('p', { class: 'quiet' }, 'Any script can send a number. Its chart appears here a moment later.'),
-        el('pre', {}, el('code', {}, `curl ${isClosed() ? '--oauth2-bearer KEY ' : ''}-d 42 ${address}`))));
+        el('pre', {}, el('code', {}, `curl ${isClosed() ? '--oauth2-bearer KEY ' : ''}-d 42 ${address}`)),
+        el('p', { class: 'quiet' }, 'An application that uses OpenTelemetry needs one variable, and a Prometheus exporter one flag.'),
+        el('pre', {}, el('code', {}, `OTEL_EXPORTER_OTLP_ENDPOINT=${home.replace(/\/$/, '')} ./my-app\naklight producer --scrape URL`))));
     this.load();
-    this.timer = setInterval(() => this.span.isFixed || this.load(), EVERY);
+    this.timer = setInterval(() => this.span.isFixed || this.newest || this.load(), EVERY);
   }
 
   async load() {
     await this.store.clocked;
-    const { chosen } = this.span;
+    // Only the newest load is drawn. `newest` is null while none is under way.
+    const load = this.newest = {};
     const [from, to] = this.span.ends().map(Math.floor);
     try {
-      const { records } = await get('api/last', { match: 'metrics/#', except: 'metrics/docker/#' });
+      const { records } = await get('api/last', { match: 'metrics/#', except: `metrics/docker/#|${SERIES}` });
       const known = records.map(read).filter((record) => isNumber(record?.payload.value));
-      const shown = known.slice(0, CHARTS);
+      const shown = [...this.series.selected(), ...known.slice(0, CHARTS)];
       const match = shown.map(({ topic }) => topic);
       const answers = [];
       for (let at = 0; at < match.length; at += PATTERNS) {
         const some = match.slice(at, at + PATTERNS).join('|');
         answers.push(await history({ match: some, from, to, fields: 'value', name: (topic) => topic }));
       }
-      if (chosen !== this.span.chosen) return;
+      if (load !== this.newest) return;
       this.draw(shown, answers, { from, to });
       this.further.replaceChildren(...known.slice(CHARTS).map(({ topic, time, payload }) => el('li', {}, `${topic} ${inUnit(payload.value, payload.unit)} at ${moment(time)}`)));
-      setText(this.trouble, known.length ? '' : 'You have not sent any numbers yet.');
+      setText(this.trouble, '');
     } catch (error) {
       setText(this.trouble, `No history: ${error.message}`);
     }
+    if (load === this.newest) this.newest = null;
     this.trouble.hidden = !this.trouble.textContent;
   }
 
   draw(records, answers, ends) {
     const lines = new Map(answers.flatMap((answer) => [...answer.lines]));
     const step = Math.max(1000, ...answers.map((answer) => answer.step));
-    arrange(this.list, records.map(({ topic, payload }) => {
-      if (!this.charts.has(topic)) this.add(topic, payload.unit);
+    arrange(this.list, records.map((record) => {
+      const { topic, payload } = record;
+      if (!this.charts.has(topic)) this.add(record);
       const points = lines.get(`${topic}/value`) ?? [];
       const limits = this.limits.get(topic);
       limits.highest = Math.max(payload.value, ...points.map((point) => point.at(-1)));
@@ -73,11 +82,15 @@ export class Own {
     }));
   }
 
-  add(topic, unit) {
+  add({ topic, payload: { unit }, title = topic, labels, rule = topic.split('/').slice(1).join('-') }) {
     const aim = (at) => this.charts.forEach((chart) => chart.point(at));
     const pick = (from, to) => this.span.pick(from, to);
-    const chart = new Chart({ title: topic, lines: [topic], show: (value) => inUnit(value, unit), least: 1, latest: true, aim, pick });
-    const limits = new Limits(this.store, topic);
+    const chart = new Chart({ title, lines: [title], show: (value) => inUnit(value, unit), least: labels === undefined ? 1 : 0.001, latest: true, aim, pick });
+    const limits = new Limits(this.store, topic, rule);
+    if (labels !== undefined) {
+      chart.root.append(el('p', { class: 'labels' }, labels));
+      limits.root.append(el('button', { type: 'button', onclick: () => this.series.toggle(topic) }, 'Close'));
+    }
     chart.root.append(limits.root);
     this.charts.set(topic, chart);
     this.limits.set(topic, limits);
@@ -85,5 +98,8 @@ export class Own {
 
   update() { this.limits.forEach((limits) => limits.update()); }
 
-  end() { clearInterval(this.timer); }
+  end() {
+    clearInterval(this.timer);
+    this.series.end();
+  }
 }

@@ -31,7 +31,7 @@ Errors have the form of RFC 9457, unless a route implements a protocol that has 
 /// The headings of `/docs`, in their order. Each has the first levels of the paths that are listed under it.
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Topics and queues", &["messages"]),
-    ("Monitoring", &["api", "metrics"]),
+    ("Monitoring", &["api", "metrics", "v1"]),
     ("Accounts", &["auth", "oauth", ".well-known"]),
     ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),
     (OTHER_SECTION, &[]),

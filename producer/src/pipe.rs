@@ -1,4 +1,4 @@
-//! Writes the records of the container collector into the pipe to its parent process.
+//! Writes the records of the collectors for containers and applications into the pipe to its parent process.
 //!
 //! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is
 //! full, the parent is given a moment to read. After that, the remaining samples are dropped and
@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
 
-use crate::record::write_line;
+use crate::record::{Record, write_line};
 use crate::sample::Sample;
 
 /// The maximum total time, in milliseconds, that one measurement waits for room in the pipe. This is
@@ -56,6 +56,12 @@ impl Lines {
     /// Adds a sample, which is dropped if the pipe is full.
     pub fn sample(&mut self, topic: &str, sample: &Sample) {
         write_line(&mut self.samples, topic, &sample.to_json());
+        self.ends.push(self.samples.len());
+    }
+
+    /// Adds a sample of a series, which is dropped if the pipe is full.
+    pub fn record(&mut self, record: &Record) {
+        write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
         self.ends.push(self.samples.len());
     }
 

@@ -1,0 +1,296 @@
+//! The samples of one request by series, and what was refused of them.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+
+use aklight_common::metrics::{field, number};
+use aklight_common::record::Record;
+use aklight_common::series::{self, Family, Series};
+use aklight_store::Access;
+
+use super::too_large;
+use crate::doors::http::problem::Problem;
+
+/// The maximum size of all records of a request. A batch of 8,192 histograms, which is the default of OpenTelemetry's
+/// collector, takes about 90 MB.
+const RECORDS_BYTES_MAX: usize = 128 << 20;
+
+/// The maximum size of the records of one series in a request. They must fit into one batch of the log.
+const SERIES_BYTES_MAX: usize = 16 << 20;
+
+/// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
+const AHEAD_MS_MAX: u64 = 86_400_000;
+
+/// The interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
+const INTERVAL_MS_FIRST: u64 = 60_000;
+
+/// A longer time between two samples is a pause, and not an interval.
+const INTERVAL_MS_MAX: u64 = 300_000;
+
+/// The number of deltas that a total names. The collector of OpenTelemetry has up to ten requests under way.
+const DELTAS_KEPT: usize = 12;
+
+/// The number of refused metrics that an answer names for each reason, and the maximum length of each name.
+const NAMED_MAX: usize = 10;
+const NAME_CHARS_MAX: usize = 200;
+
+/// The samples of one request.
+pub(super) struct Batch {
+    pub(super) series: Vec<Points>,
+    pub(super) refusals: Refusals,
+    now_ms: u64,
+    bytes: usize,
+}
+
+/// The samples of one series.
+pub(super) struct Points {
+    pub(super) series: Series,
+    samples: Vec<Point>,
+    /// Whether the log has no sample of the series.
+    pub(super) is_new: bool,
+    last: Option<Stored>,
+}
+
+/// The newest stored sample of a series.
+#[derive(Clone, Default)]
+struct Stored {
+    ts_ms: u64,
+    interval_ms: u64,
+    value: Option<f64>,
+    /// The ids of the last deltas that were added to the value, the newest last.
+    deltas: Vec<u32>,
+}
+
+/// One sample.
+#[derive(Clone, Copy)]
+pub(super) struct Point {
+    pub(super) ts_ms: u64,
+    /// `None` says that the series has ended.
+    pub(super) value: Option<f64>,
+    /// The number of the point in the request. The samples of one histogram have the same number.
+    pub(super) number: usize,
+    /// If the value is a delta: an id that is the same when the point is sent again.
+    pub(super) delta: Option<u32>,
+}
+
+/// What was not stored.
+#[derive(Default)]
+pub(super) struct Refusals {
+    points: HashSet<usize>,
+    names_by_reason: BTreeMap<String, Vec<String>>,
+}
+
+impl Batch {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self { series: Vec::new(), refusals: Refusals::default(), now_ms, bytes: 0 }
+    }
+
+    /// Adds samples of a series, or notes why they are refused. Fails if the batch is too large.
+    pub(super) fn add(
+        &mut self,
+        family: Family<'_>,
+        labels: Vec<(&str, &str)>,
+        mut samples: Vec<Point>,
+    ) -> Result<(), Problem> {
+        let latest_ms = self.now_ms + AHEAD_MS_MAX;
+        for point in samples.extract_if(.., |point| !(1..=latest_ms).contains(&point.ts_ms)) {
+            let reason = "their time is missing, or over a day ahead of the broker's clock";
+            self.refusals.add(reason, family.name, [point.number]);
+        }
+        // A refused series counts too, because it takes as long to check.
+        self.bytes += labels.len();
+        match Series::new(family, labels) {
+            Ok(_) if samples.is_empty() => self.bytes += series::DESCRIPTION_BYTES_MAX,
+            Ok(series) => {
+                let points = Points { series, samples, is_new: true, last: None };
+                self.bytes += points.bytes();
+                self.series.push(points);
+            }
+            Err(error) => {
+                self.bytes += series::DESCRIPTION_BYTES_MAX;
+                self.refusals.add(
+                    &error.to_string(),
+                    family.name,
+                    samples.iter().map(|it| it.number),
+                );
+            }
+        }
+        if self.bytes > RECORDS_BYTES_MAX { Err(too_large()) } else { Ok(()) }
+    }
+
+    pub(super) fn has_deltas(&self) -> bool {
+        self.series.iter().any(Points::has_deltas)
+    }
+
+    /// Compares each series with its newest stored sample.
+    pub(super) fn compare(&mut self, store: &Access) -> Result<(), Problem> {
+        self.series.sort_by(|one, other| one.series.topic().cmp(other.series.topic()));
+        self.series.dedup_by(|next, kept| {
+            let is_same = next.series.topic() == kept.series.topic();
+            if is_same {
+                kept.samples.append(&mut next.samples);
+            }
+            is_same
+        });
+        if self.series.iter().any(|points| points.bytes() > SERIES_BYTES_MAX) {
+            return Err(too_large());
+        }
+        let topics: Vec<_> = self.series.iter().map(|points| points.series.topic()).collect();
+        let (mut stored, mut next) = (vec![None; topics.len()], 0);
+        store.last_written(&topics, &mut |_, _, record: &Record<'_>| {
+            // The previous request of a sender usually had the same series, so the search is rarely needed.
+            let guess = (topics.get(next) == Some(&record.topic)).then_some(next);
+            if let Some(at) = guess.or_else(|| topics.binary_search(&record.topic).ok()) {
+                stored[at] = Some(Stored::of(record.payload));
+                next = at + 1;
+            }
+        })?;
+        for (points, last) in self.series.iter_mut().zip(stored) {
+            (points.is_new, points.last) = (last.is_none(), last);
+            points.remove_repeats();
+            points.add_deltas();
+            points.refuse_conflicts(&mut self.refusals);
+        }
+        Ok(())
+    }
+
+    /// Removes each new series for whose topic `reason` returns a reason.
+    pub(super) fn refuse_new<'a>(&mut self, mut reason: impl FnMut(&str) -> Option<&'a String>) {
+        self.series.retain(|points| {
+            let topic = points.series.topic();
+            let Some(reason) = points.is_new.then(|| reason(topic)).flatten() else { return true };
+            let name = series::in_words(topic).unwrap_or_default();
+            self.refusals.add(reason, &name, points.samples.iter().map(|point| point.number));
+            false
+        });
+    }
+}
+
+impl Stored {
+    fn of(payload: &[u8]) -> Self {
+        let ms = |name| number(payload, name).unwrap_or_default() as u64;
+        let deltas = field(payload, "deltas").unwrap_or_default().trim_matches('"').split(' ');
+        Self {
+            ts_ms: ms("ts"),
+            interval_ms: ms("interval_ms"),
+            value: series::value(payload).flatten(),
+            deltas: deltas.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect(),
+        }
+    }
+}
+
+impl Points {
+    fn has_deltas(&self) -> bool {
+        self.samples.iter().any(|point| point.delta.is_some())
+    }
+
+    fn remove_repeats(&mut self) {
+        self.samples.sort_by_key(|point| point.ts_ms);
+        let Some(last) = &self.last else { return };
+        let is_last = |point: &Point| {
+            point.delta.map_or(point.ts_ms == last.ts_ms, |id| last.deltas.last() == Some(&id))
+        };
+        if let Some(at) = self.samples.iter().rposition(is_last) {
+            self.samples.drain(..=at);
+        }
+        self.samples.retain(|point| point.delta.is_none_or(|id| !last.deltas.contains(&id)));
+    }
+
+    /// Turns deltas into totals.
+    fn add_deltas(&mut self) {
+        let (last_ms, total) =
+            self.last.as_ref().map_or((0, None), |last| (last.ts_ms, last.value));
+        let (mut last_ms, mut total) =
+            (last_ms, total.filter(|it| it.is_finite()).unwrap_or_default());
+        for point in self.samples.iter_mut().filter(|point| point.delta.is_some()) {
+            total += point.value.unwrap_or_default();
+            // A total must not be dated before a smaller one, because that would look like a restart.
+            last_ms = point.ts_ms.max(last_ms.saturating_add(1));
+            (point.ts_ms, point.value) = (last_ms, point.value.map(|_| total));
+        }
+    }
+
+    /// Keeps one sample for each time.
+    fn refuse_conflicts(&mut self, refusals: &mut Refusals) {
+        self.samples.dedup_by(|next, kept| {
+            if next.ts_ms == kept.ts_ms
+                && next.value.map(f64::to_bits) != kept.value.map(f64::to_bits)
+            {
+                let reason =
+                    "another point has the same name, labels and time (set service.instance.id)";
+                refusals.add(
+                    reason,
+                    &series::in_words(self.series.topic()).unwrap_or_default(),
+                    [next.number],
+                );
+            }
+            next.ts_ms == kept.ts_ms
+        });
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.samples.len() * self.series.record_bytes()
+    }
+
+    /// Returns the payloads. Their interval follows a longer gap at once and a shorter one slowly, because readers wait
+    /// that long for the next sample, and a sender that ends sends its last sample early.
+    pub(super) fn payloads(&self) -> impl Iterator<Item = Vec<u8>> {
+        let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
+        let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
+        self.samples.iter().map(move |point| {
+            let interval_ms = last.map_or(INTERVAL_MS_FIRST, |(last_ms, interval_ms)| {
+                point
+                    .ts_ms
+                    .saturating_sub(last_ms)
+                    .max(interval_ms - interval_ms / 8)
+                    .min(INTERVAL_MS_MAX)
+            });
+            last = Some((point.ts_ms, interval_ms));
+            let mut payload = self.series.payload(point.ts_ms, point.value, interval_ms);
+            if let Some(id) = point.delta {
+                deltas.push(id);
+                deltas.drain(..deltas.len().saturating_sub(DELTAS_KEPT));
+                let ids: Vec<_> = deltas.iter().map(|id| format!("{id:x}")).collect();
+                // The field comes first, because a label may have the same name.
+                payload.splice(1..1, format!("\"deltas\":\"{}\",", ids.join(" ")).into_bytes());
+            }
+            payload
+        })
+    }
+}
+
+impl Refusals {
+    pub(super) fn add(
+        &mut self,
+        reason: &str,
+        name: &str,
+        points: impl IntoIterator<Item = usize>,
+    ) {
+        self.points.extend(points);
+        let names = self.names_by_reason.entry(reason.to_owned()).or_default();
+        if names.len() <= NAMED_MAX {
+            let name = name.chars().take(NAME_CHARS_MAX).collect();
+            names.extend(Some(name).filter(|name| !names.contains(name)));
+        }
+    }
+
+    /// Returns the number of refused points.
+    pub(super) fn count(&self) -> usize {
+        self.points.len()
+    }
+}
+
+impl fmt::Display for Refusals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} points were refused, and the others are stored.", self.count())?;
+        for (reason, names) in &self.names_by_reason {
+            let more = if names.len() > NAMED_MAX { " and others" } else { "" };
+            write!(
+                f,
+                " Refused because {reason}: {}{more}.",
+                names[..names.len().min(NAMED_MAX)].join(", ")
+            )?;
+        }
+        Ok(())
+    }
+}

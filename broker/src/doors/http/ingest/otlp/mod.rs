@@ -1,0 +1,102 @@
+//! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
+//!
+//! `messages` has the shapes, `names` the names that Prometheus would give, and `series` turns points into samples. The
+//! answer has the encoding of the request.
+
+mod messages;
+mod names;
+mod series;
+
+use std::io::Read;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use flate2::read::MultiGzDecoder;
+use prost::Message;
+use serde::Serialize;
+
+use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, header, too_large};
+use crate::doors::http::problem::Problem;
+use crate::doors::http::{Shared, Visitor};
+use messages::{ExportRequest, ExportResponse, PartialSuccess, Status};
+
+const PROTOBUF: &str = "application/x-protobuf";
+
+/// Stores metrics that OpenTelemetry sends by OTLP/HTTP.
+///
+/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are refused, the others
+/// are stored, and `partialSuccess` names them.
+#[utoipa::path(post, path = "/v1/metrics",
+    request_body(content((Object = "application/json", example = json!({"resourceMetrics": []})),
+        (String = "application/x-protobuf"))),
+    responses(
+        (status = 200, description = "An `ExportMetricsServiceResponse`",
+            content((Object = "application/json"), (String = "application/x-protobuf"))),
+        (status = 400, description = "The request is not valid",
+            content((Object = "application/json"), (String = "application/x-protobuf"))),
+        (status = 413, description = "The request is too large",
+            content((Object = "application/json"), (String = "application/x-protobuf")))))]
+pub(crate) async fn export(
+    State(shared): State<Shared>,
+    Visitor(store): Visitor,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+    let is_json = match header(&headers, &CONTENT_TYPE).split(';').next().unwrap_or_default().trim()
+    {
+        "application/json" => true,
+        PROTOBUF => false,
+        _ => return unsupported("send Content-Type: application/x-protobuf or application/json"),
+    };
+    let is_gzip = match header(&headers, &CONTENT_ENCODING) {
+        "gzip" => true,
+        "" | "identity" => false,
+        _ => return unsupported("compress the body with gzip, or not at all"),
+    };
+    let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, batch);
+    Ok(match super::store(shared, store, add).await {
+        Ok(refusals) => {
+            let partial_success = (refusals.count() > 0).then(|| PartialSuccess {
+                rejected_data_points: refusals.count() as i64,
+                error_message: refusals.to_string(),
+            });
+            encoded(&ExportResponse { partial_success }, is_json)
+        }
+        Err(problem) => {
+            let status = Status { message: problem.text.clone() };
+            problem.with_retry_after().with_body(encoded(&status, is_json))
+        }
+    })
+}
+
+fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
+    if is_gzip {
+        let mut plain = Vec::new();
+        let read = MultiGzDecoder::new(&body[..])
+            .take(DECODED_BYTES_MAX as u64 + 1)
+            .read_to_end(&mut plain);
+        read.map_err(|error| Problem::nonsense(format!("the body is not gzip: {error}")))?;
+        body = plain.into();
+    }
+    // In JSON, each message begins with one of these.
+    let messages = || memchr::memchr2_iter(b'{', b'[', &body).count();
+    if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
+        return Err(too_large());
+    }
+    if is_json {
+        return serde_json::from_slice(&body).map_err(|error| Problem::nonsense(error.to_string()));
+    }
+    decode(&body)
+}
+
+fn encoded(message: &(impl Message + Serialize), is_json: bool) -> Response {
+    match is_json {
+        true => Json(message).into_response(),
+        false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),
+    }
+}

@@ -1,0 +1,270 @@
+//! Turns the points of OTLP into samples of series, as Prometheus does.
+//!
+//! | OTLP | series |
+//! |---|---|
+//! | `service.namespace` and `service.name` | the label `job` |
+//! | `service.instance.id`, or else the names of the host, pod and container and the process id | the label `instance` |
+//! | the other attributes of the resource | the labels of `target_info` |
+//! | a gauge or a sum | one series |
+//! | a histogram | `…_bucket` for each bound `le`, `…_sum` and `…_count` |
+//! | an exponential histogram | the same, with powers of two as bounds |
+//! | a summary | a series for each `quantile`, `…_sum` and `…_count` |
+
+use std::borrow::Cow;
+use std::ops::RangeInclusive;
+
+use aklight_common::series::{DESCRIPTION_BYTES_MAX, Family, Kind, SeriesError, sanitized};
+use serde_json::Value;
+
+use super::messages::{
+    AnyValue, DELTA, ExponentialPoint, ExportRequest, KeyValue, Metric, NO_RECORDED_VALUE, Numbers,
+};
+use super::names;
+use crate::doors::http::ingest::batch::{Batch, Point};
+use crate::doors::http::problem::Problem;
+
+/// The attributes of a resource that become `job` and `instance`.
+const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
+
+/// The attributes that make up `instance` if the resource has no id. A collector reports on many containers of one host.
+const PLACE: [&str; 6] = [
+    "host.name",
+    "k8s.namespace.name",
+    "k8s.pod.name",
+    "k8s.container.name",
+    "container.name",
+    "process.pid",
+];
+
+/// The bounds for exponential histograms are 2 to these powers: from a millisecond in seconds to a GiB in bytes.
+const POWERS: RangeInclusive<i32> = -10..=30;
+
+type Labels<'a> = Vec<(String, Cow<'a, str>)>;
+
+/// Adds the points of one resource.
+struct Writer<'a> {
+    batch: &'a mut Batch,
+    job: String,
+    instance: String,
+    /// The number of the current point in the request.
+    number: usize,
+    newest_ms: u64,
+}
+
+/// What the samples of one point have in common.
+struct Origin<'a> {
+    family: Family<'a>,
+    labels: Labels<'a>,
+    ts_ms: u64,
+    has_ended: bool,
+    /// The exact time of the point if it is a delta, in nanoseconds.
+    delta_ns: Option<u64>,
+}
+
+pub fn add(request: &ExportRequest, batch: &mut Batch) -> Result<(), Problem> {
+    let mut number = 0;
+    for of_resource in &request.resource_metrics {
+        let attributes = of_resource.resource.as_ref().map_or(&[][..], |it| &it.attributes);
+        let find =
+            |key| attributes.iter().find(|it| it.key == key).map(text).filter(|it| !it.is_empty());
+        let [namespace, name, instance] = IDENTITY.map(find);
+        let job = [namespace, name].into_iter().flatten().collect::<Vec<_>>().join("/");
+        let place = || PLACE.into_iter().filter_map(find).collect::<Vec<_>>().join(":");
+        let instance = instance.map_or_else(place, Cow::into_owned);
+        let mut writer = Writer { batch, job, instance, number, newest_ms: 0 };
+        let mut metrics = of_resource.scope_metrics.iter().flat_map(|scope| &scope.metrics);
+        metrics.try_for_each(|metric| writer.metric(metric))?;
+        writer.target_info(attributes)?;
+        number = writer.number;
+    }
+    Ok(())
+}
+
+fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
+    attributes.into_iter().map(|it| (sanitized(&it.key), text(it))).collect()
+}
+
+fn text(attribute: &KeyValue) -> Cow<'_, str> {
+    match &attribute.value {
+        Some(AnyValue { string_value: Some(text), .. }) => text.into(),
+        other => other.as_ref().and_then(json).map_or("".into(), |it| it.to_string().into()),
+    }
+}
+
+fn json(value: &AnyValue) -> Option<Value> {
+    let list = || Some(value.array_value.as_ref()?.values.iter().map(json).collect());
+    (value.string_value.as_deref().map(Value::from))
+        .or(value.bool_value.map(Value::from))
+        .or(value.int_value.map(Value::from))
+        .or(value.double_value.map(Value::from))
+        .or_else(list)
+}
+
+/// Returns the bounds and the counts of an exponential histogram, joined into powers of two. Its own bounds differ from
+/// point to point, and `sum by (le)` needs the same ones in every series. The first bucket has all that is smaller.
+fn powers_of_two(point: &ExponentialPoint) -> Vec<(f64, f64)> {
+    let (offset, counts) =
+        point.positive.as_ref().map_or((0, &[][..]), |it| (it.offset, &it.bucket_counts));
+    let mut buckets: Vec<_> = POWERS.map(|power| (f64::from(power).exp2(), 0.0)).collect();
+    buckets[0].1 =
+        (point.count as f64 - counts.iter().map(|count| *count as f64).sum::<f64>()).max(0.0);
+    for (index, count) in (i64::from(offset)..).zip(counts) {
+        let power = ((index + 1) as f64 / f64::from(point.scale).exp2()).ceil();
+        if let Some((_, sum)) = buckets.get_mut((power - f64::from(*POWERS.start())) as usize) {
+            *sum += *count as f64;
+        }
+    }
+    buckets
+}
+
+impl Writer<'_> {
+    fn metric(&mut self, metric: &Metric) -> Result<(), Problem> {
+        let kind = match metric {
+            Metric { sum: Some(Numbers { is_monotonic: true, .. }), .. } => Kind::Counter,
+            Metric { histogram: Some(_), .. } | Metric { exponential_histogram: Some(_), .. } => {
+                Kind::Histogram
+            }
+            Metric { summary: Some(_), .. } => Kind::Summary,
+            _ => Kind::Gauge,
+        };
+        // A sum that rises and falls is a gauge in Prometheus, but its unit 1 does not make it a ratio.
+        let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
+        let (name, unit) = names::of(&metric.name, unit, kind);
+        let family = Family { name: &name, kind, unit: &unit };
+        let origin = |attributes, nanos: u64, flags: u32, temporality| Origin {
+            family,
+            labels: labels(attributes),
+            ts_ms: nanos / 1_000_000,
+            has_ended: flags & NO_RECORDED_VALUE != 0,
+            delta_ns: (temporality == DELTA).then_some(nanos),
+        };
+        for numbers in metric.gauge.iter().chain(&metric.sum) {
+            for it in &numbers.data_points {
+                let origin = origin(
+                    &it.attributes,
+                    it.time_unix_nano,
+                    it.flags,
+                    numbers.aggregation_temporality,
+                );
+                let value = it.as_double.or(it.as_int.map(|number| number as f64));
+                self.point(&origin, [("", None, value.unwrap_or(f64::NAN))])?;
+            }
+        }
+        if let Some(histogram) = &metric.histogram {
+            for it in &histogram.data_points {
+                let origin = origin(
+                    &it.attributes,
+                    it.time_unix_nano,
+                    it.flags,
+                    histogram.aggregation_temporality,
+                );
+                let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
+                self.histogram(
+                    &origin,
+                    buckets.map(|(bound, n)| (*bound, *n as f64)),
+                    it.count,
+                    it.sum,
+                )?;
+            }
+        }
+        if let Some(histogram) = &metric.exponential_histogram {
+            for it in &histogram.data_points {
+                let origin = origin(
+                    &it.attributes,
+                    it.time_unix_nano,
+                    it.flags,
+                    histogram.aggregation_temporality,
+                );
+                self.histogram(&origin, powers_of_two(it).into_iter(), it.count, it.sum)?;
+            }
+        }
+        for it in metric.summary.iter().flat_map(|summary| &summary.data_points) {
+            let quantiles =
+                it.quantile_values.iter().map(|it| ("", Some(("quantile", it.quantile)), it.value));
+            let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
+            self.point(
+                &origin(&it.attributes, it.time_unix_nano, it.flags, 0),
+                quantiles.chain(totals),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Adds a histogram. Each bucket is its upper bound and its own count.
+    fn histogram(
+        &mut self,
+        origin: &Origin<'_>,
+        buckets: impl Iterator<Item = (f64, f64)>,
+        count: u64,
+        sum: Option<f64>,
+    ) -> Result<(), Problem> {
+        let finite =
+            buckets.filter(|(bound, _)| bound.is_finite()).scan(0.0, |total, (bound, own)| {
+                *total += own;
+                Some((bound, *total))
+            });
+        let buckets = finite.chain([(f64::INFINITY, count as f64)]);
+        let buckets = buckets.map(|(bound, count)| ("_bucket", Some(("le", bound)), count));
+        let totals =
+            [("_count", None, count as f64)].into_iter().chain(sum.map(|sum| ("_sum", None, sum)));
+        self.point(origin, buckets.chain(totals))
+    }
+
+    /// Adds the samples of one point. Each has the ending of its name, a further label, and its value.
+    fn point(
+        &mut self,
+        origin: &Origin<'_>,
+        samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, f64)>,
+    ) -> Result<(), Problem> {
+        let Origin { family, ts_ms, .. } = *origin;
+        (self.number, self.newest_ms) = (self.number + 1, self.newest_ms.max(ts_ms));
+        // The name is checked before it is copied for each sample.
+        if !(1..DESCRIPTION_BYTES_MAX).contains(&family.name.len()) {
+            let error =
+                if family.name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
+            self.batch.refusals.add(&error.to_string(), family.name, [self.number]);
+            return Ok(());
+        }
+        for (ending, further, value) in samples {
+            let name = [family.name, ending].concat();
+            let further =
+                further.map(|(name, number)| (name, number.to_string().replace("inf", "+Inf")));
+            let own = origin.labels.iter().map(|(name, value)| (name.as_str(), &**value));
+            let source = [("job", self.job.as_str()), ("instance", &self.instance)];
+            let labels = own
+                .chain(source.into_iter().filter(|(_, value)| !value.is_empty()))
+                .chain(further.iter().map(|(name, value)| (*name, value.as_str())));
+            let unit = if matches!(ending, "_bucket" | "_count") { "" } else { family.unit };
+            let delta = origin.delta_ns.map(|ns| {
+                crc32c::crc32c([ns, value.to_bits()].map(u64::to_le_bytes).as_flattened())
+            });
+            let value = Some(value).filter(|_| !origin.has_ended);
+            let point = Point { ts_ms, value, number: self.number, delta };
+            self.batch.add(
+                Family { name: &name, unit, ..family },
+                labels.collect(),
+                vec![point],
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Adds the series that describes the resource. Long attributes, such as a command line, are left out.
+    fn target_info(&mut self, attributes: &[KeyValue]) -> Result<(), Problem> {
+        let mut labels =
+            labels(attributes.iter().filter(|it| !IDENTITY.contains(&it.key.as_str())));
+        labels.sort_by_key(|(name, value)| name.len() + value.len());
+        let mut bytes = 0;
+        labels.retain(|(name, value)| {
+            bytes += name.len() + value.len() + r#""":"","#.len();
+            bytes <= DESCRIPTION_BYTES_MAX / 2
+        });
+        if labels.is_empty() || self.newest_ms == 0 {
+            return Ok(());
+        }
+        let family = Family { name: "target_info", kind: Kind::Gauge, unit: "" };
+        let origin =
+            Origin { family, labels, ts_ms: self.newest_ms, has_ended: false, delta_ns: None };
+        self.point(&origin, [("", None, 1.0)])
+    }
+}

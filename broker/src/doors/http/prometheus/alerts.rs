@@ -1,0 +1,76 @@
+//! `/api/v1/rules`: AKLight's rules and alerts, for Grafana's list of alerts.
+//!
+//! A rule is not PromQL. Its `query` here is the selector of `ALERTS` that shows when it has fired.
+
+use std::collections::BTreeMap;
+
+use aklight_promql::Error;
+use aklight_store::Access;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::catalog::{ALERTS, alert_labels};
+use super::fields::{Fields, Rules};
+use super::{of_store, put};
+use crate::doors::http::families::readable;
+
+endpoint!(
+    /// Returns the rules of all consumers, each with its alerts that are pending or firing.
+    rules, rules_form, "/api/v1/rules", Rules, all_rules
+);
+
+/// Returns the newest payload of each topic of a pattern that the caller may read.
+fn newest(store: &Access, pattern: &str) -> Result<Vec<Value>, Error> {
+    let mut payloads = Vec::new();
+    if let Some(pattern) = readable(&store.caller().rights().map_err(of_store)?, pattern) {
+        let topics = store.newest(&[pattern]).map_err(of_store)?;
+        let read = store.show(&topics, &mut |_, _, it| {
+            payloads.extend(serde_json::from_slice(it.payload).ok())
+        });
+        read.map_err(of_store)?;
+    }
+    Ok(payloads)
+}
+
+fn all_rules(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    let (consumers, alerts) = (newest(store, "consumers/+")?, newest(store, "alerts/#")?);
+    let working = consumers.iter().filter(|consumer| consumer["state"] == "working");
+    let names = working.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();
+    let mut by_rule: BTreeMap<_, _> =
+        names.filter_map(|name| Some((name.as_str()?, Vec::new()))).collect();
+    for alert in alerts.iter().filter(|it| it["state"] == "firing" || it["state"] == "pending") {
+        by_rule.entry(alert["rule"].as_str().unwrap_or_default()).or_default().push(alert);
+    }
+    let now = time((store.now_us() / 1000).cast_signed());
+    let rules: Vec<_> = by_rule.iter().map(|(name, alerts)| rule(name, alerts, &now)).collect();
+    let group = json!({
+        "name": "AKLight", "file": "AKLight", "rules": rules, "interval": 1, "evaluationTime": 0, "lastEvaluation": now,
+    });
+    let is_wanted = fields.all("type").all(|kind| kind != "record");
+    put(out, &json!({ "groups": Vec::from_iter(is_wanted.then_some(group)) }));
+    Ok(())
+}
+
+fn rule(name: &str, alerts: &[&Value], now: &str) -> Value {
+    let state = ["firing", "pending"]
+        .into_iter()
+        .find(|state| alerts.iter().any(|it| it["state"] == *state));
+    let alert = |it: &&Value| {
+        json!({
+            "labels": alert_labels(it),
+            "annotations": { "summary": it["text"].as_str().unwrap_or_default() },
+            "state": it["state"],
+            "activeAt": time(it["since"].as_i64().unwrap_or_default()),
+            "value": it["value"].as_f64().unwrap_or(f64::NAN).to_string(),
+        })
+    };
+    json!({
+        "type": "alerting", "name": name, "query": format!("{ALERTS}{{alertname={}}}", json!(name)),
+        "state": state.unwrap_or("inactive"), "alerts": alerts.iter().map(alert).collect::<Value>(),
+        "health": "ok", "duration": 0, "labels": {}, "annotations": {}, "evaluationTime": 0, "lastEvaluation": now,
+    })
+}
+
+fn time(ms: i64) -> String {
+    Timestamp::from_millisecond(ms).unwrap_or_default().to_string()
+}

@@ -1,0 +1,184 @@
+//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses it.
+//!
+//! ```text
+//! query ─▶ aklight_promql ─▶ catalog (which topics, with which labels) ─▶ samples (which records of the log)
+//! labels ───────────────────▶ catalog
+//! alerts ─▶ the newest records of alerts and consumers
+//! ```
+//!
+//! Nothing is kept in memory between requests: the newest record of each topic is the index of labels. A caller sees the
+//! series whose topics it may read.
+
+/// Defines the two handlers of a route: GET with the parameters in the address, and POST with them in a form. Both call
+/// `$answer`, which returns the JSON of `data`.
+macro_rules! endpoint {
+    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $answer:ident $(, $name:literal)?) => {
+        $(#[$doc])*
+        #[utoipa::path(get, path = $path,
+            params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
+            responses((status = 200, description = "The answer", body = super::Success),
+                (status = 400, description = "The request is not valid", body = super::Failure),
+                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+        pub(crate) async fn $get(request: super::Request) -> axum::response::Response {
+            request.answer($answer).await
+        }
+
+        $(#[$doc])*
+        #[utoipa::path(post, path = $path,
+            params($(($name = String, Path, description = "The name of a label", example = "job"))?),
+            request_body(content = inline($fields), content_type = "application/x-www-form-urlencoded"),
+            responses((status = 200, description = "The answer", body = super::Success),
+                (status = 400, description = "The request is not valid", body = super::Failure),
+                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+        pub(crate) async fn $post(request: super::Request) -> axum::response::Response {
+            request.answer($answer).await
+        }
+    };
+}
+
+pub(super) mod alerts;
+mod catalog;
+mod fields;
+pub(super) mod labels;
+pub(super) mod query;
+mod samples;
+
+use aklight_promql::Error;
+use aklight_store::Access;
+use axum::Json;
+use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::api::Api;
+use super::problem::Problem;
+use super::{Shared, Visitor, body};
+use fields::Fields;
+
+/// The maximum time of a request in seconds. It is Grafana's default. Only two requests read at a time.
+const SECONDS_MAX: u64 = 30;
+
+/// The time at which a request is given up.
+#[derive(Clone, Copy)]
+struct Deadline<'a> {
+    store: &'a Access,
+    at_us: u64,
+}
+
+impl<'a> Deadline<'a> {
+    fn new(store: &'a Access) -> Self {
+        Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000 }
+    }
+
+    fn check(self) -> Result<(), Error> {
+        if self.store.now_us() > self.at_us {
+            let text = format!(
+                "the query takes over {SECONDS_MAX} s: select fewer series, or a shorter time"
+            );
+            return Err(Error::Failed(text));
+        }
+        Ok(())
+    }
+}
+
+/// An answer of the Prometheus API.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it describes JSON that is written by hand")]
+struct Success {
+    /// Always `success`.
+    status: String,
+    /// As in Prometheus.
+    data: Value,
+    /// Remarks, such as that only some samples were read.
+    #[schema(nullable = false)]
+    infos: Option<Vec<String>>,
+}
+
+/// An error of the Prometheus API.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Failure {
+    /// Always `error`.
+    status: String,
+    /// `bad_data` or `execution`.
+    error_type: String,
+    /// What is wrong, and what to do.
+    error: String,
+}
+
+/// A request with its parameters, from the path, the address and the form.
+pub(crate) struct Request {
+    api: Api,
+    store: Access,
+    fields: Fields,
+}
+
+impl FromRequest<Shared> for Request {
+    type Rejection = Problem;
+
+    async fn from_request(
+        request: axum::extract::Request,
+        shared: &Shared,
+    ) -> Result<Self, Problem> {
+        let (mut head, mut content) = request.into_parts();
+        let Visitor(store) = Visitor::from_request_parts(&mut head, shared).await?;
+        let path = RawPathParams::from_request_parts(&mut head, shared).await;
+        let path = path.map_err(|error| Problem::nonsense(error.body_text()))?;
+        let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
+        let texts = [&form[..], head.uri.query().unwrap_or_default().as_bytes()];
+        let given = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
+        let pairs =
+            path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(given);
+        Ok(Self { api: Api::from_ref(shared), store, fields: Fields(pairs.collect()) })
+    }
+}
+
+impl Request {
+    /// Replies with what `data` appends to the beginning of an answer.
+    async fn answer(
+        self,
+        data: fn(&Access, &Fields, &mut Vec<u8>) -> Result<(), Error>,
+    ) -> Response {
+        let Self { api, store, fields } = self;
+        let read = api.read(store, move |store| {
+            let mut out = br#"{"status":"success","data":"#.to_vec();
+            data(store, &fields, &mut out).map_err(problem)?;
+            out.push(b'}');
+            Ok(out)
+        });
+        read.await.unwrap_or_else(|problem| {
+            let kind = match problem.status {
+                StatusCode::BAD_REQUEST => "bad_data",
+                StatusCode::UNPROCESSABLE_ENTITY => "execution",
+                _ => return problem.into_response(),
+            };
+            let (status, error) = ("error".to_owned(), problem.text.clone());
+            problem.with_body(Json(Failure { status, error_type: kind.to_owned(), error }))
+        })
+    }
+}
+
+fn problem(error: Error) -> Problem {
+    match error {
+        Error::Invalid(text) => Problem::nonsense(text),
+        Error::Failed(text) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text),
+        Error::Source(error) => match error.downcast::<aklight_store::StoreError>() {
+            Ok(error) => (*error).into(),
+            Err(error) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        },
+    }
+}
+
+/// Passes an error of the store through the evaluator.
+fn of_store(error: impl Into<aklight_store::StoreError>) -> Error {
+    Error::Source(Box::new(error.into()))
+}
+
+/// Appends a value as JSON.
+fn put(out: &mut Vec<u8>, value: &impl Serialize) {
+    // Writing to memory cannot fail.
+    let _ = serde_json::to_writer(out, value);
+}

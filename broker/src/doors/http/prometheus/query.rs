@@ -1,0 +1,136 @@
+//! `/api/v1/query` and `/api/v1/query_range`: computes PromQL, and writes the result as Prometheus does.
+
+use std::io::Write;
+
+use aklight_promql::{Answer, Error, Labels, Line, Steps};
+use aklight_store::Access;
+use axum::Json;
+use serde_json::{Value, json};
+
+use super::fields::{Fields, Instant, Range, required};
+use super::put;
+use super::samples::Log;
+
+/// The release of Prometheus whose answers AKLight gives. Grafana chooses its requests by it.
+const PROMETHEUS: &str = "2.42.0";
+
+const THINNED: &str = "This range has many samples or is older than the retention, so it was computed from some of the samples or from hourly values.";
+
+endpoint!(
+    /// Computes PromQL at one time.
+    instant, instant_form, "/api/v1/query", Instant, at_one_time
+);
+
+endpoint!(
+    /// Computes PromQL at evenly spaced times.
+    range, range_form, "/api/v1/query_range", Range, over_time
+);
+
+/// Says which release of Prometheus this API follows.
+#[utoipa::path(get, path = "/api/v1/status/buildinfo",
+    responses((status = 200, description = "The answer", body = super::Success)))]
+pub(crate) async fn build() -> Json<Value> {
+    let revision = concat!("AKLight ", env!("CARGO_PKG_VERSION"));
+    Json(json!({"status": "success", "data": {"version": PROMETHEUS, "revision": revision}}))
+}
+
+fn at_one_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    let ms = fields.time("time")?.unwrap_or((store.now_us() / 1000).cast_signed());
+    let mut log = Log::new(store);
+    let only = |line: &Line| line.values[0].unwrap_or(f64::NAN);
+    match fields.query()?.at(ms, &mut log)? {
+        Answer::Scalar(line) => result(out, "scalar", |out| point(out, ms, only(&line))),
+        Answer::Text(text) => result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text))),
+        Answer::Vector(lines) => result(out, "vector", |out| {
+            list(out, &lines, |out, it| {
+                labelled(out, &it.labels, "value", |out| point(out, ms, only(it)))
+            });
+        }),
+        Answer::Range(series) => {
+            matrix(
+                out,
+                series.iter().map(|it| (&it.labels, it.samples.iter().map(|it| (it.ms, it.value)))),
+            );
+        }
+    }
+    remark(out, &log);
+    Ok(())
+}
+
+fn over_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, fields.time(name)?));
+    let steps = Steps::new(start_ms?, end_ms?, required("step", fields.step()?)?)?;
+    let mut log = Log::new(store);
+    let lines = fields.query()?.over(steps, &mut log)?;
+    let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));
+    matrix(
+        out,
+        lines.iter().map(|it| (&it.labels, steps.times().zip(&it.values).filter_map(present))),
+    );
+    remark(out, &log);
+    Ok(())
+}
+
+fn remark(out: &mut Vec<u8>, log: &Log<'_>) {
+    if log.is_thinned {
+        out.extend_from_slice(b",\"infos\":");
+        put(out, &[THINNED]);
+    }
+}
+
+// Writing to memory cannot fail, so the results of `write!` are ignored below.
+
+fn result(out: &mut Vec<u8>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
+    let _ = write!(out, r#"{{"resultType":"{kind}","result":"#);
+    write(out);
+    out.push(b'}');
+}
+
+fn matrix<'a>(
+    out: &mut Vec<u8>,
+    all: impl Iterator<Item = (&'a Labels, impl Iterator<Item = (i64, f64)>)>,
+) {
+    result(out, "matrix", |out| {
+        list(out, all, |out, (labels, points)| {
+            labelled(out, labels, "values", |out| {
+                list(out, points, |out, (ms, it)| point(out, ms, it))
+            });
+        });
+    });
+}
+
+fn list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<u8>, T)) {
+    out.push(b'[');
+    for (nth, item) in items.into_iter().enumerate() {
+        out.extend((nth > 0).then_some(b','));
+        write(out, item);
+    }
+    out.push(b']');
+}
+
+fn labelled(out: &mut Vec<u8>, labels: &Labels, field: &str, write: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(b"{\"metric\":");
+    put(out, labels);
+    let _ = write!(out, r#","{field}":"#);
+    write(out);
+    out.push(b'}');
+}
+
+/// Writes `[seconds,"value"]`.
+fn point(out: &mut Vec<u8>, ms: i64, value: f64) {
+    out.push(b'[');
+    if ms % 1000 == 0 {
+        put(out, &(ms / 1000))
+    } else {
+        put(out, &(ms as f64 / 1000.0))
+    }
+    out.extend_from_slice(b",\"");
+    match value {
+        f64::INFINITY => out.extend_from_slice(b"+Inf"),
+        f64::NEG_INFINITY => out.extend_from_slice(b"-Inf"),
+        _ if value.is_nan() => out.extend_from_slice(b"NaN"),
+        _ => put(out, &value),
+    }
+    out.truncate(out.len() - if out.ends_with(b".0") { 2 } else { 0 });
+    out.extend_from_slice(b"\"]");
+}

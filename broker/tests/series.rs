@@ -1,0 +1,305 @@
+//! Tests metrics with labels: OTLP in, and PromQL out. `.ci/metrics` adds real senders, and compares with Prometheus.
+
+mod support;
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_auth::{SECRET_FILE, Secrets};
+use aklight_common::clock::{Clock, SystemClock};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use support::inside::Running;
+use support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_for};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+/// Returns the beginning of the current hour.
+fn this_hour() -> u64 {
+    SystemClock::new().wall_ms() / HOUR_MS * HOUR_MS
+}
+
+fn point(ms: u64, value: i64, town: &str) -> Value {
+    let attributes = json!([{"key": "town", "value": {"stringValue": town}}]);
+    json!({"timeUnixNano": format!("{ms}000000"), "asInt": value.to_string(), "attributes": attributes})
+}
+
+/// Returns a request with the counter `orders`. `temporality` is 1 for deltas and 2 for totals.
+fn orders(service: &str, temporality: u8, points: &[Value]) -> String {
+    let resource =
+        json!({"attributes": [{"key": "service.name", "value": {"stringValue": service}}]});
+    let sum =
+        json!({"aggregationTemporality": temporality, "isMonotonic": true, "dataPoints": points});
+    let scope = json!({"metrics": [{"name": "orders", "sum": sum}]});
+    json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": [scope]}]}).to_string()
+}
+
+fn export(http: SocketAddr, body: &str) -> Value {
+    let (status, answer) = post(http, "/v1/metrics", body);
+    assert_eq!(status, 200, "{answer}");
+    serde_json::from_str(&answer).expect("JSON")
+}
+
+fn ask(http: SocketAddr, path: &str, query: &str) -> Value {
+    let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
+    json(http, &format!("/api/v1/{path}&query={query}"))
+}
+
+/// Returns the values of an instant query, in the order of their labels.
+fn at(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
+    let answer = ask(http, &format!("query?time={}", ms as f64 / 1000.0), query);
+    let number =
+        |it: &Value| it["value"][1].as_str().and_then(|text| text.parse().ok()).expect("a number");
+    answer["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
+}
+
+fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
+    let answer = nc.ask(&format!("PRODUCE|{topic}|k|{payload}"));
+    assert!(answer.starts_with("ACK|"), "{answer}");
+}
+
+#[test]
+fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let first = orders("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
+    let broker = BrokerProcess::start(folder.path());
+    assert_eq!(export(broker.http, &first), json!({}));
+    broker.kill();
+    let broker = BrokerProcess::start(folder.path());
+    export(broker.http, &first);
+    export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
+    assert!(
+        broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+")[0].ends_with("|3")
+    );
+    let values =
+        [0, 1000, 2000].map(|later| at(broker.http, "orders_total{town='Ipoh'}", ms + later));
+    assert_eq!(values, [[3.0], [7.0], [12.0]]);
+    // The first request comes once more, now after a later one. Then come twenty deltas at once.
+    export(broker.http, &first);
+    let http = broker.http;
+    std::thread::scope(|scope| {
+        for nth in 0..20 {
+            scope.spawn(move || {
+                export(http, &orders("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]))
+            });
+        }
+    });
+    assert_eq!(at(http, "orders_total", ms + 4000), [32.0]);
+    // An older sample that is not a repeat is kept.
+    export(broker.http, &orders("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
+    assert_eq!(at(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [4.0]);
+}
+
+#[test]
+fn series_beyond_a_limit_are_named_and_the_others_go_on() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker =
+        BrokerProcess::start_with(folder.path(), &["--max-series=3", "--max-source-series=2"]);
+    let refused = |service, ms| {
+        let answer = export(
+            broker.http,
+            &orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town))),
+        );
+        answer["partialSuccess"].to_string()
+    };
+    for (service, ms, count, says) in [
+        ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
+        ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
+        ("shop", ms + 1, 1, "--max-series"),
+        ("shop", ms * 5, 3, "over a day ahead"),
+    ] {
+        let answer = refused(service, ms);
+        assert!(
+            answer.contains(says) && answer.contains(&format!("\"rejectedDataPoints\":{count}")),
+            "{answer}"
+        );
+    }
+    assert_eq!(at(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
+}
+
+#[test]
+fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = BrokerProcess::start(folder.path());
+    let gzip = |bytes: &[u8]| {
+        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+        packed.write_all(bytes).and_then(|()| packed.finish()).expect("in memory")
+    };
+    let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).expect("in memory");
+    let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
+    let packed = &format!("{protobuf}\r\nContent-Encoding: gzip");
+    for (path, kind, body, status) in [
+        ("/v1/metrics", protobuf, vec![0xff], 400),
+        ("/v1/metrics", "text/plain", Vec::new(), 415),
+        ("/v1/metrics", "application/json", b"{".to_vec(), 400),
+        ("/v1/metrics", packed, gzip(&[0x0a, 0]), 200),
+        ("/v1/metrics", packed, gzip(&vec![0; 17 << 20]), 413),
+        ("/v1/metrics", protobuf, empty_messages.clone(), 413),
+        ("/api/v1/write", protobuf, snappy(&[]), 204),
+        ("/api/v1/write", protobuf, snappy(&empty_messages), 413),
+        ("/api/v1/write", protobuf, vec![0xff, 0xff, 0xff, 0xff, 0x07], 413),
+        (
+            "/api/v1/write",
+            "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+            snappy(&[]),
+            415,
+        ),
+    ] {
+        let (mut socket, length) =
+            (TcpStream::connect(broker.http).expect("it listens"), body.len());
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
+        );
+        let mut answer = [0; 12];
+        socket
+            .write_all(&[head.as_bytes(), &body].concat())
+            .and_then(|()| socket.read_exact(&mut answer))
+            .expect("an answer");
+        assert_eq!(
+            String::from_utf8_lossy(&answer),
+            format!("HTTP/1.1 {status}"),
+            "{path} {kind} {length}"
+        );
+    }
+}
+
+#[test]
+fn a_caller_writes_and_sees_only_the_series_of_its_rights() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    let send = |key: &str, path: &str, body: &str| {
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {key}\r\n"
+        );
+        let (status, answer) = try_http(broker.http, &head, body).expect("an answer");
+        (status, serde_json::from_str::<Value>(&answer).expect("JSON"))
+    };
+    let root = Secrets::read(&folder.path().join(SECRET_FILE))
+        .expect("readable")
+        .expect("a secret")
+        .key("root", 0);
+    let rights = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
+    let key =
+        send(&root, "/auth/keys", &rights.to_string()).1["key"].as_str().expect("a key").to_owned();
+    let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
+        send(key, "/v1/metrics", &orders(service, 2, &[point(ms, 1, "a")])).0
+    });
+    assert_eq!(statuses, [200, 403, 200]);
+    assert_eq!(send(&root, "/api/v1/label/job/values", "").1["data"], json!(["bank", "shop"]));
+    assert_eq!(send(&key, "/api/v1/label/job/values", "").1["data"], json!(["shop"]));
+    let answer =
+        send(&key, "/api/v1/query", &format!("query=count(%7Bjob!%3D''%7D)&time={}", ms / 1000)).1;
+    assert_eq!(answer["data"]["result"][0]["value"][1], "1");
+}
+
+#[test]
+fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_samples() {
+    let (folder, end_ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let start_ms = end_ms - 3 * HOUR_MS;
+    let broker = Running::start(folder.path(), -5 * HOUR_MS.cast_signed());
+    let mut nc = Nc::connect(broker.address);
+    // The samples claim an interval of a second. Those that a query of three hours does not need are left out.
+    for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
+        broker.set_clock(ms - 1400);
+        let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
+        produce(&mut nc, "metrics/docker/nas/web/cpu", &cpu);
+    }
+    produce(
+        &mut nc,
+        "info/docker/nas/web",
+        &json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2}),
+    );
+    for query in [
+        "container_cpu_usage{container_name='web', host_name='nas'}",
+        "rate(container_cpu_usage_seconds_total{name='web', image='nginx', instance='nas'}[2m])",
+        "1 / (container_spec_cpu_quota / container_spec_cpu_period)",
+    ] {
+        assert_eq!(at(broker.http, query, end_ms), [0.5], "{query}");
+    }
+    assert_eq!(
+        at(broker.http, "container_cpu_usage", end_ms + 20_000),
+        [0.0; 0],
+        "its samples have stopped"
+    );
+    let range = format!(
+        "query_range?start={}&end={}&step=30",
+        (start_ms + 10 * MINUTE_MS) / 1000,
+        end_ms / 1000
+    );
+    let answer = ask(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
+    let values = answer["data"]["result"][0]["values"].as_array().expect("values");
+    assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{answer}");
+    assert!(answer["infos"][0].is_string());
+    // These samples come at once and late, so none is at the moments that are read.
+    let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
+    export(broker.http, &orders("late", 2, &late.collect::<Vec<_>>()));
+    broker.set_clock(end_ms + 1000);
+    export(broker.http, &orders("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
+    let answer = ask(broker.http, &range, "rate(orders_total[15s]) == 1");
+    assert!(
+        answer["data"]["result"][0]["values"].as_array().is_some_and(|it| it.len() > 200),
+        "{answer}"
+    );
+    assert_eq!(at(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms), [181.0]);
+    broker.end();
+}
+
+#[test]
+fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = Running::start(folder.path(), -2 * HOUR_MS.cast_signed());
+    broker.set_clock(ms);
+    let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
+    export(
+        broker.http,
+        &orders("late", 2, &times.map(|ms| point(ms, 1, &"x".repeat(900))).collect::<Vec<_>>()),
+    );
+    export(
+        broker.http,
+        &orders("ahead", 2, &[point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")]),
+    );
+    assert_eq!(
+        at(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000),
+        [500.0]
+    );
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1), [5.0]);
+    broker.end();
+}
+
+#[test]
+fn hourly_values_stand_in_for_samples_that_retention_has_deleted() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+    let mut nc = broker.connect();
+    (0..900).for_each(|_| produce(&mut nc, "else", &json!("x".repeat(4000))));
+    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
+    let topic = json(broker.http, "/api/last?match=metrics/%23")["records"][0]["topic"].clone();
+    let hours = json!({"value": [1, 2], "min": [0, 0], "max": [3600, 10800], "count": [9, 9]});
+    let month = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
+    produce(&mut nc, &format!("rollup/30d/{}", topic.as_str().expect("a topic")), &month);
+    wait_for("the hours are used", || {
+        at(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
+    });
+}
+
+#[test]
+fn alerts_are_rules_and_series() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = BrokerProcess::start(folder.path());
+    let mut nc = broker.connect();
+    for (back, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
+        let ts = ms - back * HOUR_MS;
+        let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99});
+        produce(&mut nc, "alerts/hot/metrics/a", &alert);
+    }
+    produce(&mut nc, "consumers/c", &json!({"state": "working", "rule_names": ["cold", "hot"]}));
+    let counts = [10, 7, 4, 0]
+        .map(|back| at(broker.http, "ALERTS{alertname='hot'}", ms - back * HOUR_MS).len());
+    assert_eq!(counts, [0, 1, 0, 1]);
+    let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
+    let shown = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
+    assert_eq!(shown, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
+}

@@ -1,0 +1,216 @@
+//! The page of other metrics: the series of applications, and the user's own numbers. It has the search, the selection
+//! and the keys. Does no I/O.
+
+use aklight_common::series::{self, Description};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use ratatui::crossterm::event::KeyCode;
+use serde_json::{Value, json};
+
+use super::series::{SAMPLES_MAX, Series};
+
+/// The maximum number of rows. A search finds the others.
+const ROWS_MAX: usize = 200;
+
+/// The time span of the chart.
+pub const CHART_MS: u64 = 900_000;
+
+/// The maximum length of what is typed, in bytes.
+const TYPED_MAX: usize = 200;
+
+/// The maximum length of the part of a rule's name that names the metric. The whole name may have 64 bytes.
+const RULE_BYTES_MAX: usize = 48;
+
+/// The state of the page.
+#[derive(Debug, Default)]
+pub struct Metrics {
+    /// What is shown.
+    pub question: Question,
+    /// What the user is typing.
+    pub typing: Option<Typing>,
+    /// The newest answer, or the reason why there is none.
+    pub listing: Option<Result<Listing, String>>,
+}
+
+/// What the page asks a broker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Question {
+    /// The words that a metric must contain.
+    pub search: String,
+    /// The topic whose chart is shown. If the list does not have it, that of the first row is.
+    pub selected: Option<String>,
+}
+
+/// A text that is being typed.
+#[derive(Debug)]
+pub enum Typing {
+    /// The search.
+    Search,
+    /// The condition of a new rule.
+    Limit(String),
+}
+
+/// The matching metrics.
+#[derive(Debug)]
+pub struct Listing {
+    /// The first of them by topic.
+    pub rows: Vec<Row>,
+    /// The number of the others.
+    pub left_out: u64,
+    /// The topic that was selected, and its values.
+    pub chart: Option<(String, Series)>,
+}
+
+/// The newest sample of a metric.
+#[derive(Debug)]
+pub struct Row {
+    pub topic: String,
+    pub name: String,
+    /// The labels as one text.
+    pub labels: String,
+    pub value: Option<f64>,
+    pub unit: String,
+    pub interval_ms: u64,
+}
+
+/// What the caller of [`Metrics::press`] has to do.
+#[derive(Debug, PartialEq)]
+pub enum Wish {
+    /// Ask the broker again.
+    Load,
+    /// Store the record of a new rule. The text describes the rule.
+    AddRule(String, Value),
+    /// Tell the user what is wrong.
+    Refuse(&'static str),
+}
+
+impl Question {
+    /// Returns the path of the request for the list.
+    pub fn path(&self) -> String {
+        let search = utf8_percent_encode(&self.search, NON_ALPHANUMERIC);
+        format!(
+            "/api/last?match=metrics/%23&except=metrics/docker/%23&limit={ROWS_MAX}&search={search}"
+        )
+    }
+}
+
+impl Row {
+    /// Returns the path of the request for the chart.
+    pub fn chart_path(&self, now_ms: u64) -> String {
+        let (topic, from_ms) =
+            (utf8_percent_encode(&self.topic, NON_ALPHANUMERIC), now_ms.saturating_sub(CHART_MS));
+        format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
+    }
+
+    /// Returns the beginning of the names of its rules, as the web page writes it.
+    fn rule(&self) -> String {
+        let Some([.., hash]) = series::parts(&self.topic) else {
+            return self.name.replace('/', "-");
+        };
+        let name = self.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        format!("{name:.RULE_BYTES_MAX$}-{hash:.6}")
+    }
+}
+
+impl Listing {
+    /// Reads the answer to [`Question::path`].
+    pub fn new(answer: &Value) -> Self {
+        let row = |record: &Value| {
+            let (topic, payload) = (record["topic"].as_str()?, &record["payload"]);
+            let Description { metric, unit, labels, .. } =
+                serde_json::from_value(payload.clone()).unwrap_or_default();
+            let labels: Vec<_> =
+                labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            Some(Row {
+                name: if metric.is_empty() {
+                    topic.strip_prefix("metrics/")?.to_owned()
+                } else {
+                    metric
+                },
+                topic: topic.to_owned(),
+                labels: labels.join(" "),
+                value: payload["value"].as_f64().or(payload.as_f64()),
+                unit,
+                interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_MS),
+            })
+        };
+        let rows = answer["records"].as_array().into_iter().flatten().filter_map(row).collect();
+        Self { rows, left_out: answer["left_out"].as_u64().unwrap_or_default(), chart: None }
+    }
+
+    /// Reads the answer to [`Row::chart_path`].
+    pub fn set_chart(&mut self, topic: String, answer: &Value) {
+        let mut values = Series::keeping(SAMPLES_MAX);
+        let points = answer["series"][0]["points"].as_array().into_iter().flatten();
+        let points = points.filter_map(|point| point[0].as_u64().zip(point[1].as_f64()));
+        points.for_each(|(ts_ms, mean)| values.insert(ts_ms, mean));
+        self.chart = Some((topic, values));
+    }
+
+    /// Returns the place of the selected row.
+    pub fn place(&self, question: &Question) -> usize {
+        self.rows.iter().position(|row| Some(&row.topic) == question.selected.as_ref()).unwrap_or(0)
+    }
+}
+
+impl Metrics {
+    /// Moves the selection up or down.
+    pub fn step(&mut self, steps: isize) {
+        if let Some(Ok(listing)) = &self.listing {
+            let place = listing.place(&self.question).saturating_add_signed(steps);
+            self.question.selected =
+                listing.rows.get(place).or(listing.rows.last()).map(|row| row.topic.clone());
+        }
+    }
+
+    /// Handles a key.
+    pub fn press(&mut self, code: KeyCode) -> Option<Wish> {
+        let text = match (&mut self.typing, code) {
+            (None, KeyCode::Char('/')) => return self.begin(Typing::Search),
+            (None, KeyCode::Char('a')) => return self.begin(Typing::Limit("> ".to_owned())),
+            (None | Some(Typing::Search), KeyCode::Esc) => {
+                (self.typing, self.question.search) = (None, String::new());
+                return Some(Wish::Load);
+            }
+            (Some(Typing::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
+            (Some(Typing::Search), KeyCode::Enter) => {
+                return self.typing.take().map(|_| Wish::Load);
+            }
+            (_, KeyCode::Esc) | (None, _) => return self.typing.take().and(None),
+            (Some(Typing::Search), _) => &mut self.question.search,
+            (Some(Typing::Limit(text)), _) => text,
+        };
+        match code {
+            KeyCode::Backspace => _ = text.pop(),
+            KeyCode::Char(c) if text.len() < TYPED_MAX => text.push(c),
+            _ => {}
+        }
+        None
+    }
+
+    fn begin(&mut self, typing: Typing) -> Option<Wish> {
+        // The first row may change while the user types, and the rule must be for the row that was shown.
+        self.step(0);
+        self.typing = Some(typing);
+        None
+    }
+
+    fn add_rule(&mut self) -> Wish {
+        let listing = self.listing.as_ref().and_then(|listing| listing.as_ref().ok());
+        let mut rows = listing.iter().flat_map(|listing| &listing.rows);
+        let row = rows.find(|row| Some(&row.topic) == self.question.selected.as_ref());
+        let (Some(Typing::Limit(text)), Some(row)) = (self.typing.take(), row) else {
+            return Wish::Refuse("no metric is selected");
+        };
+        let limit = [(">", "above"), ("<", "below")].into_iter().find_map(|(sign, word)| {
+            let number: f64 = text.trim().strip_prefix(sign)?.trim().parse().ok()?;
+            number.is_finite().then_some((sign, word, number))
+        });
+        let Some((sign, word, number)) = limit else {
+            return Wish::Refuse("write a limit as in > 90 or < 0.5");
+        };
+        let (rule, fire) = (format!("{}-{word}", row.rule()), format!("{sign} {number}"));
+        let record =
+            json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
+        Wish::AddRule(format!("{rule}: {fire}"), record)
+    }
+}

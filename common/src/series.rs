@@ -1,0 +1,334 @@
+//! Series: metrics with labels, as OpenTelemetry, Prometheus and StatsD have them. Each series is one topic.
+//!
+//! ```text
+//! metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941
+//! {"ts":1766760000000,"value":42.0,"interval_ms":15000,"unit":"","metric":"orders_total","type":"counter",
+//!  "labels":{"instance":"web1:8080","job":"shop","town":"Ipoh"}}
+//! ```
+//!
+//! The levels are the labels `job` and `instance` (together the *source*), the name, and a hash of the name and all
+//! labels. So a series has the same topic whichever way it came in, and a pattern finds it without reading a record. A
+//! long level is cut, so only the payload has the exact labels. MONITORING.md is the reference.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use serde::{Deserialize, Serialize};
+
+use crate::metrics::{VALUE, field};
+use crate::topic::unescape;
+
+/// The beginning of the topics of all series.
+pub const PREFIX: &str = "metrics/series/";
+
+/// The default limit on the series of one source. A node_exporter has about 1,000, and a large exporter 10,000.
+pub const PER_SOURCE_MAX: usize = 20_000;
+
+/// The maximum length of the name, the unit and the labels of a series, as JSON. A whole record then fits into one atomic
+/// write to a collector's pipe.
+pub const DESCRIPTION_BYTES_MAX: usize = 3_600;
+
+/// The maximum lengths of the levels for the job, the instance and the name. They leave room for `alerts/{rule}/`.
+const LEVEL_BYTES_MAX: [usize; 3] = [36, 44, 68];
+
+/// The usual length of the fields of a payload before the description, rounded up.
+const HEAD_BYTES: usize = 80;
+
+/// Ends a level that was cut.
+const CUT: char = '~';
+
+/// The level for a label that is missing.
+const MISSING: &str = "-";
+
+/// The `value` that says that a series has ended.
+const ENDED: &str = "\"stale\"";
+
+/// The type of a metric. The buckets, the sum and the count of a histogram are series of their own.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// The sender has not said it.
+    #[default]
+    Unknown,
+    /// The value rises and falls.
+    Gauge,
+    /// The value only rises, except when it starts again at 0.
+    Counter,
+    /// A part of a histogram.
+    Histogram,
+    /// A part of a summary.
+    Summary,
+}
+
+/// What the series of one metric have in common.
+#[derive(Debug, Clone, Copy)]
+pub struct Family<'a> {
+    /// The name, such as `orders_total`.
+    pub name: &'a str,
+    /// The type.
+    pub kind: Kind,
+    /// The unit, such as `seconds`. It may be empty.
+    pub unit: &'a str,
+}
+
+/// The reason why a series cannot be stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum SeriesError {
+    /// The name is empty.
+    #[error("a series needs a name")]
+    NoName,
+    /// The description is longer than [`DESCRIPTION_BYTES_MAX`].
+    #[error("the name and the labels of a series may have {DESCRIPTION_BYTES_MAX} bytes")]
+    TooLong,
+}
+
+/// A series whose records can be written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Series {
+    topic: String,
+    /// The end of each payload, from `"unit"` on.
+    description: Vec<u8>,
+}
+
+/// The fields of a payload that describe its series.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    /// The name.
+    pub metric: String,
+    /// The type.
+    pub r#type: Kind,
+    /// The unit.
+    pub unit: String,
+    /// The labels, without the name.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Series {
+    /// Describes a series. The labels may be in any order. Of two with the same name, the later one counts. A label with
+    /// an empty value is left out.
+    ///
+    /// # Errors
+    /// When the name is empty, or the description is too long.
+    pub fn new(family: Family<'_>, mut labels: Vec<(&str, &str)>) -> Result<Self, SeriesError> {
+        let Family { name, kind, unit } = family;
+        let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if name.is_empty() {
+            return Err(SeriesError::NoName);
+        } else if bytes + name.len() + unit.len() > DESCRIPTION_BYTES_MAX {
+            return Err(SeriesError::TooLong);
+        }
+        labels.reverse();
+        labels.sort_by_key(|(name, _)| *name);
+        labels.dedup_by_key(|(name, _)| *name);
+        labels.retain(|(name, value)| !name.is_empty() && !value.is_empty());
+        let mut out = Vec::with_capacity(80 + name.len() + bytes + 6 * labels.len());
+        put(&mut out, "\"unit\":", &unit);
+        put(&mut out, ",\"metric\":", &name);
+        put(&mut out, ",\"type\":", &kind);
+        out.extend_from_slice(b",\"labels\":{");
+        for (nth, (name, value)) in labels.iter().enumerate() {
+            put(&mut out, if nth == 0 { "" } else { "," }, name);
+            put(&mut out, ":", value);
+        }
+        out.extend_from_slice(b"}}");
+        if out.len() > DESCRIPTION_BYTES_MAX {
+            return Err(SeriesError::TooLong);
+        }
+        let label = |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |it| it.1);
+        let mut topic = levels([label("job"), label("instance"), name].map(Some));
+        let texts =
+            [name].into_iter().chain(labels.iter().flat_map(|(name, value)| [*name, *value]));
+        // Writing to a string cannot fail.
+        let _ = write!(topic, "{:016x}", hash(texts));
+        Ok(Self { topic, description: out })
+    }
+
+    /// Returns the topic.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns about how many bytes a record of this series has.
+    #[must_use]
+    pub fn record_bytes(&self) -> usize {
+        HEAD_BYTES + 2 * self.topic.len() + self.description.len()
+    }
+
+    /// Returns the payload of a sample. Without a value, it says that the series has ended.
+    #[must_use]
+    pub fn payload(&self, ts_ms: u64, value: Option<f64>, interval_ms: u64) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HEAD_BYTES + self.description.len());
+        put(&mut out, "{\"ts\":", &ts_ms);
+        out.extend_from_slice(b",\"value\":");
+        // JSON has no numbers for these.
+        match value {
+            None => out.extend_from_slice(ENDED.as_bytes()),
+            Some(f64::INFINITY) => put(&mut out, "", &"+Inf"),
+            Some(f64::NEG_INFINITY) => put(&mut out, "", &"-Inf"),
+            Some(value) if value.is_nan() => put(&mut out, "", &"NaN"),
+            Some(value) => put(&mut out, "", &value),
+        }
+        put(&mut out, ",\"interval_ms\":", &interval_ms);
+        out.push(b',');
+        out.extend_from_slice(&self.description);
+        out
+    }
+}
+
+fn put(out: &mut Vec<u8>, before: &str, value: &impl Serialize) {
+    out.extend_from_slice(before.as_bytes());
+    // Writing a plain value to memory cannot fail.
+    let _ = serde_json::to_writer(out, value);
+}
+
+/// The 64-bit FNV-1a of the texts, each followed by the byte 0xFF, which UTF-8 does not use. It is a part of stored
+/// topics, so it must never change.
+fn hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    texts.fold(0xcbf2_9ce4_8422_2325, |hash, text| step(text.bytes().fold(hash, step), 0xff))
+}
+
+/// Returns the beginning of a topic up to the hash. A level that is not given is `+`.
+fn levels(job_instance_name: [Option<&str>; 3]) -> String {
+    let mut out = String::with_capacity(128) + PREFIX;
+    for (text, bytes_max) in job_instance_name.into_iter().zip(LEVEL_BYTES_MAX) {
+        let end = out.len() + bytes_max;
+        out += text.map_or("+", |text| if text.is_empty() { MISSING } else { "" });
+        for byte in text.unwrap_or_default().bytes() {
+            if out.len() + "%00~".len() > end {
+                out.push(CUT);
+                break;
+            } else if byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte) {
+                out.push(byte.into());
+            } else {
+                let _ = write!(out, "%{byte:02X}");
+            }
+        }
+        out.push('/');
+    }
+    out
+}
+
+/// Returns a pattern for the series with this job, instance and name. `None` stands for any. The pattern may also match
+/// series whose long labels only begin alike.
+#[must_use]
+pub fn pattern(job_instance_name: [Option<&str>; 3]) -> String {
+    levels(job_instance_name) + "+"
+}
+
+/// Returns the levels for the job, the instance, the name and the hash, if this is the topic of a series.
+#[must_use]
+pub fn parts(topic: &str) -> Option<[&str; 4]> {
+    let mut levels = topic.strip_prefix(PREFIX)?.split('/');
+    let parts = [levels.next()?, levels.next()?, levels.next()?, levels.next()?];
+    levels.next().is_none().then_some(parts)
+}
+
+/// Returns the source of a series as `job/instance`. It is the key of its records, so a source stays in one partition.
+#[must_use]
+pub fn source(topic: &str) -> Option<&str> {
+    let [job, instance, ..] = parts(topic)?;
+    Some(&topic[PREFIX.len()..][..job.len() + 1 + instance.len()])
+}
+
+/// Returns the level with the name of a series, if that is the exact name.
+#[must_use]
+pub fn plain_name(topic: &str) -> Option<&str> {
+    parts(topic).map(|[_, _, name, _]| name).filter(|name| !name.contains([CUT, '%']))
+}
+
+/// Names a series for people: `orders_total of shop on web1:8080`.
+#[must_use]
+pub fn in_words(topic: &str) -> Option<String> {
+    let [job, instance, name, _] = parts(topic)?;
+    let known =
+        [("", name), (" of ", job), (" on ", instance)].into_iter().filter(|it| it.1 != MISSING);
+    Some(
+        known
+            .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
+            .collect(),
+    )
+}
+
+/// Returns the value of a payload: `Some(None)` if it says that the series has ended, and `None` if it has no value.
+#[must_use]
+pub fn value(payload: &[u8]) -> Option<Option<f64>> {
+    match field(payload, VALUE)? {
+        ENDED => Some(None),
+        text => text.trim_matches('"').parse().ok().map(Some),
+    }
+}
+
+/// Makes a valid Prometheus name of a metric or a label: each run of other characters than letters and digits becomes
+/// one `_`.
+#[must_use]
+pub fn sanitized(name: &str) -> String {
+    let mut out = String::with_capacity(name.len());
+    for c in name.chars() {
+        if out.is_empty() && c.is_ascii_digit() {
+            out.push('_');
+        }
+        if c.is_ascii_alphanumeric() {
+            out.push(c);
+        } else if !out.ends_with('_') {
+            out.push('_');
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Pattern, Topic};
+
+    fn counter(name: &str) -> Family<'_> {
+        Family { name, kind: Kind::Counter, unit: "" }
+    }
+
+    #[test]
+    fn a_series_has_the_documented_topic_and_payload_in_any_order_of_labels() {
+        let labels = vec![
+            ("town", "x"),
+            ("job", "shop"),
+            ("town", "Ipoh"),
+            ("none", ""),
+            ("instance", "web1:8080"),
+        ];
+        let series = Series::new(counter("orders_total"), labels).expect("valid");
+        assert_eq!(series.topic(), "metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941");
+        assert_eq!(
+            String::from_utf8_lossy(&series.payload(7, Some(42.0), 15_000)),
+            r#"{"ts":7,"value":42.0,"interval_ms":15000,"unit":"","metric":"orders_total","type":"counter","labels":{"instance":"web1:8080","job":"shop","town":"Ipoh"}}"#
+        );
+        assert_eq!(source(series.topic()), Some("shop/web1:8080"));
+        assert_eq!(in_words(series.topic()).as_deref(), Some("orders_total of shop on web1:8080"));
+        let escaped = "\n".repeat(DESCRIPTION_BYTES_MAX / 2);
+        assert_eq!(Series::new(counter("a"), vec![("b", &escaped)]), Err(SeriesError::TooLong));
+        assert_eq!(sanitized("5xx..per-café"), "_5xx_per_caf_");
+    }
+
+    proptest! {
+        #[test]
+        fn any_series_has_a_topic_that_its_pattern_finds_and_an_exact_payload(
+            name in "\\PC{1,90}", job in "(?s).{0,60}", instance in "[a-z/+#-]{0,60}",
+            number in proptest::option::of(proptest::num::f64::ANY),
+        ) {
+            let labels = vec![("job", job.as_str()), ("instance", &instance), ("value", "1")];
+            let series = Series::new(counter(&name), labels).expect("valid");
+            let of_alert = format!("alerts/{}/{}", "r".repeat(64), series.topic());
+            prop_assert!(Topic::new(&of_alert).is_ok());
+            let found = Pattern::new(&pattern([Some(&job), None, Some(&name)])).expect("a pattern");
+            prop_assert!(found.matches(series.topic()));
+            prop_assert!(plain_name(series.topic()).is_none_or(|plain| plain == name));
+            let payload = series.payload(1, number, 1);
+            prop_assert_eq!(format!("{:?}", value(&payload)), format!("{:?}", Some(number)));
+            let read: Description = serde_json::from_slice(&payload).expect("JSON");
+            prop_assert_eq!((&read.metric, read.labels.get("job").map_or("", String::as_str)), (&name, &*job));
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Checks that no query makes the parser or the evaluator of PromQL panic, and that a result has no series twice.
+//!
+//! Random bytes are rarely a query. So each input is also used as the choices with which a valid query is built.
+//! `FUZZ_SECONDS` sets the time.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use aklight_promql::{Error, Query, Sample, Selection, Series, Source, Steps};
+
+const VALUES: [f64; 8] =
+    [0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
+
+/// In these forms, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a label, `O` for
+/// an operator and `M` for its matching. The first form of each kind ends the recursion.
+const FORMS: [(char, &str); 7] = [
+    (
+        'V',
+        "a;b;a{L=\"1\"};{L=~\".+\"};b offset D;a offset -D;(V);-V;V O V;V O M V;V O S;S O V;V > bool V;V or M V;V and V;\
+           V unless M V;rate(R);irate(R);delta(R);increase(R);changes(R);deriv(R);predict_linear(R,S);avg_over_time(R);\
+           stddev_over_time(R);last_over_time(R);quantile_over_time(S,R);absent_over_time(R);sum by(L)(V);\
+           max without(L)(V);quantile(S,V);topk(S,V);bottomk by(L)(S,V);count_values(\"L\",V);histogram_quantile(S,V);\
+           clamp(V,S,S);round(V,S);round(V);hour(V);year();timestamp(V);absent(V);sort(V);vector(S);\
+           label_replace(V,\"L\",\"$1$9\",\"L\",\"(.*)\");label_join(V,\"L\",\"-\",\"L\",\"L\")",
+    ),
+    ('S', "1;0;0.5;-1;1e308;nan;inf;time();scalar(V);(S + S);(S ^ S);(S < bool S)"),
+    ('R', "a[D];b[D] offset D;(V)[D:D];(V)[D:] offset -D"),
+    ('D', "1m;1ms;20s;1h;31000y"),
+    ('L', "le;x;__name__"),
+    ('O', "+;/;%;^;==;>"),
+    ('M', "on(L);ignoring(L);on();on(L) group_left(L);ignoring(L) group_right()"),
+];
+
+/// Builds a query from a form.
+fn build(form: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> String {
+    let expand = |c| match FORMS.iter().find(|(kind, _)| *kind == c) {
+        None => c.to_string(),
+        Some((_, forms)) => {
+            let choice = choices.next().filter(|_| depth < 6).unwrap_or(0);
+            build(
+                forms.split(';').cycle().nth(choice.into()).unwrap_or_default(),
+                choices,
+                depth + 1,
+            )
+        }
+    };
+    form.chars().map(expand).collect()
+}
+
+/// Series whose samples come from the input: unordered, repeated, ended and thinned ones.
+struct Odd<'a>(&'a [u8]);
+
+impl Source for Odd<'_> {
+    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error> {
+        let sample = |&[time, kind]: &[u8; 2]| Sample {
+            ms: i64::from(time) * 2_000,
+            value: VALUES[usize::from(kind) % VALUES.len()],
+            spacing_ms: if kind > 240 { u32::MAX } else { 0 },
+            is_end: kind % 16 == 9,
+        };
+        let names = [("a", "1"), ("a", "+Inf"), ("a", "NaN"), ("b", "1"), ("b", "x"), ("b", "1")];
+        let series = names.into_iter().enumerate().map(|(nth, (name, le))| Series {
+            labels: [("__name__", name), ("le", le)]
+                .map(|(name, it)| (name.to_owned(), it.to_owned()))
+                .into(),
+            samples: self.0.array_windows().skip(nth).step_by(3).take(20).map(sample).collect(),
+        });
+        Ok(series
+            .filter(|it| selection.matchers.iter().all(|matcher| matcher.matches(&it.labels)))
+            .collect())
+    }
+}
+
+#[test]
+fn queries() {
+    let seconds = std::env::var("FUZZ_SECONDS").map_or(5, |text| text.parse().expect("seconds"));
+    let steps = Steps::new(0, 600_000, 100_000).expect("valid");
+    bolero::check!().with_test_time(Duration::from_secs(seconds)).for_each(|input: &[u8]| {
+        let built = build("V", &mut input.iter().copied(), 0);
+        // A valid query with one character replaced reaches the parser's errors.
+        let [at, by] = [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
+        let damaged = built
+            .chars()
+            .enumerate()
+            .map(|(nth, c)| if nth == usize::from(at) % built.len() { by.into() } else { c });
+        for text in [&String::from_utf8_lossy(input).into_owned(), &damaged.collect(), &built] {
+            let Ok(query) = Query::parse(text) else { continue };
+            drop(query.at(300_000, &mut Odd(input)));
+            if let Ok(lines) = query.over(steps, &mut Odd(input)) {
+                assert_eq!(
+                    lines.iter().map(|it| &it.labels).collect::<BTreeSet<_>>().len(),
+                    lines.len(),
+                    "{text}"
+                );
+                assert!(lines.iter().all(|it| it.values.len() == steps.times().count()), "{text}");
+            }
+        }
+    });
+}

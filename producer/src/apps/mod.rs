@@ -1,0 +1,163 @@
+//! Collects the metrics of applications: it scrapes Prometheus exporters (`scrape`, `exposition`) and receives StatsD
+//! (`statsd`). Each series becomes a topic (`aklight_common::series`).
+//!
+//! ```text
+//!  a task for each target ──┐
+//!  the task for StatsD ─────┴──lines──► Apps ──► pipe ──► parent
+//! ```
+//!
+//! The process `app_collector` serves `--scrape` and `--statsd`, and exists only if one of them is given. The container
+//! collector has an [`Apps`] of its own for the containers with the label `aklight.scrape`, because it knows them.
+//!
+//! Invariant: lines reach the parent at a limited rate. A burst would overflow the pipe, or be marked as late.
+
+mod exposition;
+mod scrape;
+mod statsd;
+mod target;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::clock::SharedClock;
+use aklight_common::series::Series;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::warn;
+
+use crate::pipe::Lines;
+use crate::record::Record;
+pub use target::{Given, LABEL, Target};
+
+/// The parent gets at most this many records in each `PAUSE`: 20,000 a second.
+const RECORDS_AT_ONCE: usize = 1_000;
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The settings of `app_collector`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sources {
+    /// The producer's name.
+    pub producer: String,
+    /// The exporters to scrape.
+    pub targets: Vec<Target>,
+    /// The time between two scrapes.
+    pub every: Duration,
+    /// Where StatsD is received.
+    pub statsd: Option<SocketAddr>,
+}
+
+/// The tasks that collect metrics.
+pub struct Apps {
+    outlet: Outlet,
+    records: mpsc::Receiver<Vec<Record>>,
+    every: Duration,
+    /// Created for the first target, so that a producer without one loads no certificates.
+    client: Option<reqwest::Client>,
+    /// The scraping of each target. It ends when its entry is dropped.
+    scrapes: HashMap<Target, DropGuard>,
+}
+
+/// Where a task sends its samples.
+#[derive(Clone)]
+struct Outlet {
+    sender: mpsc::Sender<Vec<Record>>,
+    /// Held by the task that sends.
+    turn: Arc<Mutex<()>>,
+    clock: SharedClock,
+}
+
+/// Returns the name under which a label of an application is stored. It must not choose the source of its series.
+fn exported(label: &str) -> &str {
+    match label {
+        "job" => "exported_job",
+        "instance" => "exported_instance",
+        other => other,
+    }
+}
+
+impl Outlet {
+    /// Sends samples that were measured at `ts_ms`. Waits until their turn has come.
+    async fn send(&self, samples: &[(&Series, Option<f64>)], ts_ms: u64, every: Duration) {
+        let interval_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
+        for part in samples.chunks(RECORDS_AT_ONCE) {
+            let record = |(series, value): &(&Series, _)| Record {
+                topic: series.topic().to_owned(),
+                payload: series.payload(ts_ms, *value, interval_ms),
+            };
+            let _turn = self.turn.lock().await;
+            // The receiver is closed only when this process ends.
+            let _ = self.sender.send(part.iter().map(record).collect()).await;
+            sleep(PAUSE.mul_f64(part.len() as f64 / RECORDS_AT_ONCE as f64)).await;
+        }
+    }
+}
+
+impl Apps {
+    /// Creates an instance without targets. Each target will be scraped once in `every`.
+    #[must_use]
+    pub fn new(clock: &SharedClock, every: Duration) -> Self {
+        let (sender, records) = mpsc::channel(1);
+        let outlet = Outlet { sender, turn: Default::default(), clock: clock.clone() };
+        Self { outlet, records, every, client: None, scrapes: HashMap::new() }
+    }
+
+    /// Scrapes these targets from now on, and no others. The series of the others are marked as ended.
+    pub fn scrape(&mut self, targets: Vec<Target>) {
+        self.scrapes.retain(|target, _| targets.contains(target));
+        for target in targets {
+            if self.scrapes.contains_key(&target) {
+                continue;
+            }
+            let client = match self.client.clone().map_or_else(scrape::client, Ok) {
+                Ok(client) => self.client.insert(client).clone(),
+                Err(error) => return warn!("no exporter can be scraped: {error}"),
+            };
+            let ending = CancellationToken::new();
+            let scraping = scrape::run(
+                client,
+                target.clone(),
+                self.every,
+                self.outlet.clone(),
+                ending.clone(),
+            );
+            tokio::spawn(scraping);
+            self.scrapes.insert(target, ending.drop_guard());
+        }
+    }
+
+    /// Waits for samples, and adds them to `lines`. This method is cancel safe.
+    pub async fn collect(&mut self, lines: &mut Lines) {
+        self.records.recv().await.iter().flatten().for_each(|record| lines.record(record));
+    }
+}
+
+/// Runs `app_collector` until its parent process ends.
+///
+/// # Errors
+/// [`io::ErrorKind::BrokenPipe`] when the pipe has no reader; any other when the runtime cannot be created.
+pub fn run(sources: &Sources, clock: &SharedClock, pipe: &OwnedFd) -> io::Result<Infallible> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (mut apps, mut lines) = (Apps::new(clock, sources.every), Lines::default());
+        apps.scrape(sources.targets.clone());
+        if let Some(address) = sources.statsd {
+            tokio::spawn(statsd::run(address, sources.producer.clone(), apps.outlet.clone()));
+        }
+        loop {
+            apps.collect(&mut lines).await;
+            let dropped = lines.dropped();
+            lines.write(pipe.as_fd(), clock)?;
+            if lines.dropped() > dropped {
+                warn!(
+                    "{} samples were dropped, because the parent did not read them",
+                    lines.dropped() - dropped
+                );
+            }
+        }
+    })
+}

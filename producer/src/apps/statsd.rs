@@ -1,0 +1,284 @@
+//! Receives StatsD over UDP: `name:value|type|@rate|#tag:text,…`, one metric a line.
+//!
+//! | type | series |
+//! |---|---|
+//! | `c` | the counter `name_total`; a negative value is refused |
+//! | `g` | the gauge `name`; a value with a sign is added to it |
+//! | `ms` | the histogram `name_seconds` |
+//! | `h`, `d` | `name_sum` and `name_count`, because their unit is not known |
+//! | `s` | the gauge `name`: the number of different values in the last second |
+//!
+//! The job is `statsd`, and the instance is the producer. Series that have changed are sent once a second, and all of them
+//! every 15 seconds. Lines that cannot be used are counted in `statsd_refused_lines_total`.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::BuildHasher;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, Series, sanitized};
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{info, warn};
+
+use super::{Outlet, exported};
+
+const FLUSH: Duration = Duration::from_secs(1);
+const FLUSHES_FOR_ALL: u32 = 15;
+
+/// A series ends after this many flushes without a line, which is a day.
+const IDLE_FLUSHES_MAX: u32 = 86_400;
+
+/// The pause after the port could not be opened.
+const BIND_PAUSE: Duration = Duration::from_secs(10);
+
+/// The bounds of the buckets of a timer, in seconds. They are the usual ones of Prometheus.
+const BOUNDS: [&str; 12] =
+    ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"];
+
+/// The maximum number of different values that all sets together count in one second.
+const MEMBERS_MAX: usize = 100_000;
+
+struct Table {
+    producer: String,
+    cells: BTreeMap<String, Cell>,
+    /// The hashes of the topics and values that sets have had since the last flush.
+    members: HashSet<u64>,
+    flushes: u32,
+    refused: u64,
+}
+
+struct Cell {
+    series: Series,
+    value: f64,
+    is_set: bool,
+    /// The number of flushes since the last line.
+    idle: u32,
+}
+
+/// Receives StatsD for ever.
+pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
+    let socket = loop {
+        match UdpSocket::bind(address).await {
+            Ok(socket) => break socket,
+            Err(error) => warn!("--statsd {address} cannot be opened: {error}; trying again"),
+        }
+        sleep(BIND_PAUSE).await;
+    };
+    info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
+    // Sending takes a while, and packets must be read meanwhile.
+    let (flushed, mut to_send) = mpsc::channel::<(u64, Vec<(Series, Option<f64>)>)>(1);
+    let clock = outlet.clock.clone();
+    tokio::spawn(async move {
+        while let Some((ts_ms, samples)) = to_send.recv().await {
+            let samples: Vec<_> = samples.iter().map(|(series, value)| (series, *value)).collect();
+            outlet.send(&samples, ts_ms, FLUSH * FLUSHES_FOR_ALL).await;
+        }
+    });
+    let (mut table, mut packet, mut ticks) =
+        (Table::new(producer), vec![0; 1 << 16], interval(FLUSH));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        tokio::select! {
+            received = socket.recv(&mut packet) => table.take(&packet[..received.unwrap_or_default()]),
+            _ = ticks.tick() => if let Ok(place) = flushed.try_reserve() {
+                place.send((clock.wall_ms(), table.flush()));
+            },
+        }
+    }
+}
+
+impl Table {
+    fn new(producer: String) -> Self {
+        Self { producer, cells: BTreeMap::new(), members: HashSet::new(), flushes: 0, refused: 0 }
+    }
+
+    fn take(&mut self, packet: &[u8]) {
+        for line in
+            String::from_utf8_lossy(packet).lines().map(str::trim).filter(|line| !line.is_empty())
+        {
+            if self.line(line).is_some() {
+                continue;
+            }
+            self.refused += 1;
+            if self.refused.is_power_of_two() {
+                let (count, line) = (self.refused, line.chars().take(100).collect::<String>());
+                warn!(
+                    "a line of StatsD is not valid, or is beyond {PER_SOURCE_MAX} series ({count} so far): {line:?}"
+                );
+            }
+            if let Some(cell) =
+                self.cell("statsd_refused_lines_total", Kind::Counter, &[], usize::MAX)
+            {
+                cell.value += 1.0;
+            }
+        }
+    }
+
+    fn line(&mut self, line: &str) -> Option<()> {
+        let (name, rest) = line.split_once(':')?;
+        let mut parts = rest.split('|');
+        let (name, text, kind) = (sanitized(name), parts.next()?, parts.next()?);
+        let (mut weight, mut tags) = (1.0, Vec::new());
+        for part in parts {
+            if let Some(rate) = part.strip_prefix('@') {
+                weight = 1.0
+                    / rate
+                        .parse()
+                        .ok()
+                        .filter(|rate| (1e-9..=1.0).contains(rate))
+                        .unwrap_or(f64::NAN);
+            }
+            let pairs = part.strip_prefix('#').into_iter().flat_map(|tags| tags.split(','));
+            tags.extend(
+                pairs
+                    .filter_map(|tag| tag.split_once(':'))
+                    .map(|(name, text)| (sanitized(name), text)),
+            );
+        }
+        let tags: Vec<_> = tags.iter().map(|(name, text)| (exported(name), *text)).collect();
+        // DogStatsD packs several values into one line.
+        let mut values = text.splitn(if kind == "s" { 1 } else { usize::MAX }, ':');
+        values.try_for_each(|text| self.value(&name, kind, text, weight, tags.clone()))
+    }
+
+    fn value(
+        &mut self,
+        name: &str,
+        kind: &str,
+        text: &str,
+        weight: f64,
+        mut tags: Vec<(&str, &str)>,
+    ) -> Option<()> {
+        let value = if kind == "s" { 0.0 } else { text.parse::<f64>().ok()? };
+        if name.is_empty() || !(value * weight).is_finite() {
+            return None;
+        }
+        let mut add = |ending: &str, kind, tags: &[(&str, &str)], amount: f64| {
+            let name = [name.strip_suffix(ending).unwrap_or(name), ending].concat();
+            self.cell(&name, kind, tags, PER_SOURCE_MAX).map(|cell| cell.value += amount)
+        };
+        match kind {
+            "c" if value >= 0.0 => add("_total", Kind::Counter, &tags, value * weight),
+            "g" if text.starts_with(['+', '-']) => add("", Kind::Gauge, &tags, value),
+            "g" => {
+                self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX).map(|cell| cell.value = value)
+            }
+            "h" | "d" => add("_count", Kind::Summary, &tags, weight).and(add(
+                "_sum",
+                Kind::Summary,
+                &tags,
+                value * weight,
+            )),
+            "ms" => {
+                let seconds = value / 1000.0;
+                add("_seconds_count", Kind::Histogram, &tags, weight)?;
+                add("_seconds_sum", Kind::Histogram, &tags, seconds * weight)?;
+                BOUNDS.into_iter().try_for_each(|bound| {
+                    tags.push(("le", bound));
+                    let is_within = bound.parse().is_ok_and(|bound| seconds <= bound);
+                    add(
+                        "_seconds_bucket",
+                        Kind::Histogram,
+                        &tags,
+                        if is_within { weight } else { 0.0 },
+                    )?;
+                    tags.pop().map(drop)
+                })
+            }
+            "s" => {
+                let member = self.members.hasher().hash_one((name, &tags, text));
+                let is_new = self.members.len() < MEMBERS_MAX && self.members.insert(member);
+                let cell = self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
+                (cell.is_set, cell.value) = (true, cell.value + f64::from(is_new));
+                Some(())
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the cell of a series, and notes that it changes.
+    fn cell(
+        &mut self,
+        name: &str,
+        kind: Kind,
+        tags: &[(&str, &str)],
+        cells_max: usize,
+    ) -> Option<&mut Cell> {
+        let labels = [tags, &[("job", "statsd"), ("instance", &self.producer)]].concat();
+        let series = Series::new(Family { name, kind, unit: "" }, labels).ok()?;
+        if self.cells.len() >= cells_max && !self.cells.contains_key(series.topic()) {
+            return None;
+        }
+        let cell = self.cells.entry(series.topic().to_owned());
+        let cell = cell.or_insert(Cell { series, value: 0.0, is_set: false, idle: 0 });
+        cell.idle = 0;
+        Some(cell)
+    }
+
+    /// Returns the samples that are due.
+    fn flush(&mut self) -> Vec<(Series, Option<f64>)> {
+        self.flushes = self.flushes.wrapping_add(1);
+        let (is_for_all, mut samples) = (self.flushes.is_multiple_of(FLUSHES_FOR_ALL), Vec::new());
+        self.members.clear();
+        self.cells.retain(|_, cell| {
+            let goes_on = cell.idle < IDLE_FLUSHES_MAX;
+            if is_for_all || !goes_on || cell.idle <= u32::from(cell.is_set) {
+                samples.push((cell.series.clone(), goes_on.then_some(cell.value)));
+            }
+            cell.idle += 1;
+            cell.value = if cell.is_set { 0.0 } else { cell.value };
+            goes_on
+        });
+        samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::series::Description;
+
+    use super::*;
+
+    fn flushed(table: &mut Table, packet: &str) -> Vec<String> {
+        table.take(packet.as_bytes());
+        let show = |(series, value): (Series, Option<f64>)| {
+            let mut read: Description =
+                serde_json::from_slice(&series.payload(1, None, 1)).expect("JSON");
+            read.labels.retain(|name, _| name != "job" && name != "instance");
+            format!("{}{:?} {}", read.metric, read.labels, value.unwrap_or(f64::NAN))
+        };
+        table.flush().into_iter().map(show).collect()
+    }
+
+    #[test]
+    fn each_type_becomes_series_and_only_changes_are_sent() {
+        let table = &mut Table::new("p".to_owned());
+        let first =
+            flushed(table, "a.b:1|c|#t:x\na.b:2|c|@0.5|#t:x\ng:5|g\ng:-2|g\nu:1|s\nu:1|s\nu:2|s");
+        assert_eq!(first, [r#"a_b_total{"t": "x"} 5"#, "g{} 3", "u{} 2"]);
+        assert_eq!(flushed(table, "a.b:1:2|c|#t:x"), [r#"a_b_total{"t": "x"} 8"#, "u{} 0"]);
+        let timer = flushed(table, "t:300|ms");
+        for line in [
+            r#"t_seconds_bucket{"le": "0.25"} 0"#,
+            r#"t_seconds_bucket{"le": "0.5"} 1"#,
+            "t_seconds_sum{} 0.3",
+        ] {
+            assert!(timer.contains(&line.to_owned()), "{timer:?}");
+        }
+        let wrong = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
+        assert_eq!(flushed(table, wrong), ["statsd_refused_lines_total{} 7"]);
+    }
+
+    #[test]
+    fn invented_series_are_refused() {
+        let table = &mut Table::new("p".to_owned());
+        let packet: String = (0..PER_SOURCE_MAX + 9).map(|n| format!("m{n}:1|c\n")).collect();
+        let samples = flushed(table, &packet);
+        assert_eq!(
+            (samples.len(), &*samples[PER_SOURCE_MAX]),
+            (PER_SOURCE_MAX + 1, "statsd_refused_lines_total{} 9")
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! The exporters to scrape, from `--scrape` and from the label `aklight.scrape` of containers.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use reqwest::Url;
+
+/// The label of a container that makes it a target. Its value is a port, and may go on with a path: `9100/metrics`.
+pub const LABEL: &str = "aklight.scrape";
+
+/// The label `job` of a `--scrape` that names none.
+const JOB: &str = "exporter";
+
+/// An exporter, and the labels that its series get.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Target {
+    pub(super) url: Url,
+    pub(super) job: String,
+    pub(super) instance: String,
+}
+
+/// The value of `--scrape`: `URL` or `JOB=URL`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Given {
+    job: String,
+    url: Url,
+}
+
+impl FromStr for Given {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let named = text.split_once('=').filter(|(job, _)| !job.is_empty() && !job.contains("://"));
+        let (job, url) = named.unwrap_or((JOB, text));
+        let url = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let mut url = url.ok_or(
+            "write http://HOST:PORT/metrics, or JOB=http://HOST:PORT/metrics, with %2C for a comma",
+        )?;
+        if url.path() == "/" {
+            url.set_path("/metrics");
+        }
+        Ok(Self { job: job.to_owned(), url })
+    }
+}
+
+impl Given {
+    /// Returns the target. An exporter on this machine is named after the producer, because every machine has a localhost.
+    #[must_use]
+    pub fn target(self, producer: &str) -> Target {
+        let Self { job, url } = self;
+        let host = url.host_str().unwrap_or_default();
+        let is_local = host == "localhost"
+            || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let port = url.port_or_known_default().unwrap_or_default();
+        let instance = format!("{}:{port}", if is_local { producer } else { host });
+        Target { url, job, instance }
+    }
+}
+
+impl Target {
+    /// Names a job and an instance that two of these targets have.
+    #[must_use]
+    pub fn ambiguous(targets: &[Self]) -> Option<String> {
+        let mut sources = HashSet::new();
+        let twice = targets.iter().find(|it| !sources.insert((&it.job, &it.instance)))?;
+        Some(format!("{} at {}", twice.job, twice.instance))
+    }
+
+    /// Parses the value of [`LABEL`].
+    #[must_use]
+    pub fn port_and_path(label: &str) -> Option<(u16, &str)> {
+        let (port, path) = label.split_once('/').unwrap_or((label, "metrics"));
+        Some((port.parse().ok()?, path))
+    }
+
+    /// Returns the target that the value of [`LABEL`] names in the container at `address`, if the value is valid.
+    #[must_use]
+    pub fn of_container(
+        label: &str,
+        address: IpAddr,
+        job: &str,
+        container: &str,
+        producer: &str,
+    ) -> Option<Self> {
+        let (port, path) = Self::port_and_path(label)?;
+        let address = SocketAddr::new(address, port);
+        let url = Url::parse(&format!("http://{address}/{path}")).ok()?;
+        Some(Self {
+            url,
+            job: job.to_owned(),
+            instance: format!("{container}@{producer}:{}", address.port()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_of_different_machines_have_different_instances() {
+        let shown = |Target { url, job, instance }| format!("{url} {job} {instance}");
+        let given = |text: &str| text.parse::<Given>().map(|given| shown(given.target("nas")));
+        assert_eq!(
+            given("http://127.0.0.1:9100").as_deref(),
+            Ok("http://127.0.0.1:9100/metrics exporter nas:9100")
+        );
+        assert_eq!(given("db=https://db1/m?a=b").as_deref(), Ok("https://db1/m?a=b db db1:443"));
+        assert_eq!(
+            given("http://[::1]:1/m?a=b").as_deref(),
+            Ok("http://[::1]:1/m?a=b exporter nas:1")
+        );
+        assert!(given("localhost:9100").is_err());
+        let labelled = |label| {
+            Target::of_container(label, [10, 0, 0, 2].into(), "shop", "web", "nas").map(shown)
+        };
+        assert_eq!(labelled("80/a/b").as_deref(), Some("http://10.0.0.2/a/b shop web@nas:80"));
+        assert_eq!(labelled("80@other.example"), None);
+    }
+}

@@ -1,0 +1,84 @@
+//! Aggregations over series: `sum by (job) (…)`, `quantile`, `topk` and `count_values`.
+
+use std::collections::BTreeMap;
+
+use crate::data::{Error, Line};
+use crate::expr::Grouping;
+use crate::functions::{Admit, check_label, values_at};
+use crate::labels::Labels;
+use crate::statistics::ranking;
+
+fn groups(lines: Vec<Line>, grouping: &Grouping) -> BTreeMap<Labels, Vec<Line>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for line in lines {
+        groups.entry(grouping.of(&line.labels)).or_default().push(line);
+    }
+    groups
+}
+
+/// Returns a line for each group. `function` gets the number of a step, and the group's values at that step.
+pub fn reduce(
+    lines: Vec<Line>,
+    grouping: &Grouping,
+    function: impl Fn(usize, &mut [f64]) -> f64,
+) -> Vec<Line> {
+    let mut present = Vec::new();
+    let line = |(labels, lines): (Labels, Vec<Line>)| {
+        let value = |step| {
+            present.clear();
+            present.extend(values_at(&lines, step));
+            (!present.is_empty()).then(|| function(step, &mut present))
+        };
+        Line { labels, values: (0..lines[0].values.len()).map(value).collect() }
+    };
+    groups(lines, grouping).into_iter().map(line).collect()
+}
+
+/// `topk` and `bottomk`. `counts` says for each step how many values of a group are kept.
+pub fn best(lines: Vec<Line>, grouping: &Grouping, counts: &[f64], is_top: bool) -> Vec<Line> {
+    let mut all = Vec::new();
+    for mut lines in groups(lines, grouping).into_values() {
+        for (step, count) in counts.iter().enumerate() {
+            let values = lines.iter_mut().map(|line| &mut line.values[step]);
+            let mut present: Vec<_> = values.filter_map(|place| Some(((*place)?, place))).collect();
+            present.sort_by(|a, b| ranking(a.0, b.0, is_top));
+            present.into_iter().skip(*count as usize).for_each(|(_, place)| *place = None);
+        }
+        sort(&mut lines, is_top);
+        all.append(&mut lines);
+    }
+    all
+}
+
+/// Sorts lines by their first values. Only the answer to an instant query keeps this order.
+pub fn sort(lines: &mut [Line], is_descending: bool) {
+    let first = |line: &Line| line.values[0].unwrap_or(f64::NAN);
+    lines.sort_by(|a, b| ranking(first(a), first(b), is_descending));
+}
+
+/// `count_values`.
+pub fn count_values(
+    lines: Vec<Line>,
+    grouping: &Grouping,
+    label: &str,
+    mut admit: impl Admit,
+) -> Result<Vec<Line>, Error> {
+    check_label(label)?;
+    let mut counts = BTreeMap::<Labels, Vec<Option<f64>>>::new();
+    for line in lines {
+        let mut labels = grouping.of(&line.labels);
+        for (step, value) in line.values.iter().enumerate() {
+            let Some(value) = value else { continue };
+            let text = value.to_string().replace("-inf", "-Inf").replace("inf", "+Inf");
+            labels.insert(label.to_owned(), text);
+            if !counts.contains_key(&labels) {
+                admit(&labels)?;
+                counts.insert(labels.clone(), vec![None; line.values.len()]);
+            }
+            if let Some(counts) = counts.get_mut(&labels) {
+                *counts[step].get_or_insert(0.0) += 1.0;
+            }
+        }
+    }
+    Ok(counts.into_iter().map(|(labels, values)| Line { labels, values }).collect())
+}

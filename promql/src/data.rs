@@ -1,0 +1,196 @@
+//! What the evaluator takes and returns: samples, steps, lines and errors.
+
+use crate::labels::Labels;
+use crate::matcher::Matcher;
+
+/// The maximum number of steps of a query. It is the limit of Prometheus, which Grafana observes.
+const STEPS_MAX: i64 = 11_000;
+
+/// The same for a subquery: two months at the default step.
+const SUBQUERY_STEPS_MAX: i64 = 100_000;
+
+/// Times and durations are within this many milliseconds of zero, about 30,000 years. So their sums cannot overflow.
+pub(crate) const MS_MAX: i64 = 1_000_000_000_000_000;
+
+/// The reason why a query has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The query or its steps are not valid, whatever the data is.
+    #[error("{0}")]
+    Invalid(String),
+    /// The query cannot be computed for this data, or it exceeds a limit.
+    #[error("{0}")]
+    Failed(String),
+    /// The [`Source`] has failed.
+    #[error(transparent)]
+    Source(Box<dyn std::error::Error + Send + Sync>),
+}
+
+/// A value at a time.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Sample {
+    /// Unix milliseconds.
+    pub ms: i64,
+    /// The value.
+    pub value: f64,
+    /// 0 if the source returns every sample here. If it returns only one in a while, the length of that while in
+    /// milliseconds. Such a sample stays valid for longer, and a rate reaches back to the sample before it.
+    pub spacing_ms: u32,
+    /// Whether this is no value, but says that the series has ended (a staleness marker).
+    pub is_end: bool,
+}
+
+impl Sample {
+    /// Creates an ordinary sample.
+    #[must_use]
+    pub const fn new(ms: i64, value: f64) -> Self {
+        Self { ms, value, spacing_ms: 0, is_end: false }
+    }
+
+    /// Creates the mark that a series has ended.
+    #[must_use]
+    pub const fn end(ms: i64) -> Self {
+        Self { is_end: true, ..Self::new(ms, f64::NAN) }
+    }
+}
+
+/// The samples that have the same labels.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Series {
+    /// The labels, with the name.
+    pub labels: Labels,
+    /// The samples. A source may return them in any order. Of several with the same time, the first counts.
+    pub samples: Vec<Sample>,
+}
+
+/// The evenly spaced times at which a query is computed, in Unix milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Steps {
+    first_ms: i64,
+    every_ms: i64,
+    count: i64,
+}
+
+impl Steps {
+    /// Returns the steps from `start_ms` up to and including `end_ms`.
+    ///
+    /// # Errors
+    /// When the end is before the start, the step is not positive, or there are over 11,000 steps.
+    pub fn new(start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
+        Self::up_to(STEPS_MAX, start_ms, end_ms, every_ms)
+    }
+
+    pub(crate) fn of_subquery(start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
+        Self::up_to(SUBQUERY_STEPS_MAX, start_ms, end_ms, every_ms)
+    }
+
+    fn up_to(steps_max: i64, start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
+        let reason = if !(-MS_MAX..=MS_MAX).contains(&start_ms) || end_ms > MS_MAX {
+            "a time is out of range: write Unix seconds"
+        } else if end_ms < start_ms {
+            "the end must not be before the start"
+        } else if !(1..=MS_MAX).contains(&every_ms) {
+            "the step must be at least a millisecond"
+        } else if (end_ms - start_ms) / every_ms > steps_max {
+            &format!("there are over {steps_max} steps: use a longer step")
+        } else {
+            let count = (end_ms - start_ms) / every_ms + 1;
+            return Ok(Self { first_ms: start_ms, every_ms, count });
+        };
+        Err(Error::Invalid(reason.to_owned()))
+    }
+
+    /// Returns the time of the first step.
+    #[must_use]
+    pub const fn first_ms(self) -> i64 {
+        self.first_ms
+    }
+
+    /// Returns the time of the last step.
+    #[must_use]
+    pub const fn last_ms(self) -> i64 {
+        self.first_ms + (self.count - 1) * self.every_ms
+    }
+
+    /// Returns the time between two steps, or `None` if there is only one.
+    #[must_use]
+    pub fn every_ms(self) -> Option<i64> {
+        (self.count > 1).then_some(self.every_ms)
+    }
+
+    /// Returns the time of each step.
+    pub fn times(self) -> impl Iterator<Item = i64> {
+        (0..self.count).map(move |step| self.first_ms + step * self.every_ms)
+    }
+
+    pub(crate) const fn count(self) -> usize {
+        self.count as usize
+    }
+
+    pub(crate) const fn earlier_by(self, ms: i64) -> Self {
+        Self { first_ms: self.first_ms - ms, ..self }
+    }
+}
+
+/// Which samples a query depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// The last one before each step.
+    Last,
+    /// Enough to follow the values, as for `rate`. A source may leave some out ([`Sample::spacing_ms`]).
+    Trend,
+    /// Every one, as for `max_over_time`.
+    All,
+}
+
+/// What the evaluator asks of a [`Source`].
+#[derive(Debug, Clone, Copy)]
+pub struct Selection<'a> {
+    /// A series is wanted if it satisfies all of these.
+    pub matchers: &'a [Matcher],
+    /// The times at which the samples are used. No sample after the last step is wanted.
+    pub steps: Steps,
+    /// The time of the earliest sample that is wanted.
+    pub from_ms: i64,
+    /// Which samples are wanted.
+    pub need: Need,
+}
+
+/// A storage of samples.
+pub trait Source {
+    /// Returns the wanted series. Further samples do no harm. Series with the same labels are joined.
+    ///
+    /// # Errors
+    /// The error ends the query.
+    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error>;
+
+    /// Called for each series that the evaluator computes, so that the source can end a query that takes too long.
+    ///
+    /// # Errors
+    /// The error ends the query.
+    fn check_time(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// A computed series.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Line {
+    /// The labels.
+    pub labels: Labels,
+    /// The value at each step, if the series has one there.
+    pub values: Vec<Option<f64>>,
+}
+
+/// The result of a query.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Answer {
+    /// A number, as a line without labels.
+    Scalar(Line),
+    /// An instant vector. Each line has a value.
+    Vector(Vec<Line>),
+    /// A range vector, such as `up[5m]`.
+    Range(Vec<Series>),
+    /// A string.
+    Text(String),
+}

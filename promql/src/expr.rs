@@ -1,0 +1,110 @@
+//! The tree of a query. The parser builds only trees whose types are valid.
+
+use crate::functions::Function;
+use crate::labels::{Labels, NAME};
+use crate::matcher::Matcher;
+use crate::types::Type;
+
+#[derive(Debug)]
+pub enum Expr {
+    Number(f64),
+    Text(String),
+    Selector {
+        matchers: Vec<Matcher>,
+        offset_ms: i64,
+    },
+    /// `x[5m]`.
+    Range {
+        matchers: Vec<Matcher>,
+        range_ms: i64,
+        offset_ms: i64,
+    },
+    /// `expression[5m:1m]`.
+    Subquery {
+        inner: Box<Expr>,
+        range_ms: i64,
+        every_ms: i64,
+        offset_ms: i64,
+    },
+    Call(Function, Vec<Expr>),
+    /// The arguments are the parameter, if the aggregation has one, and the vector.
+    Aggregate(Aggregation, Grouping, Vec<Expr>),
+    Binary(Box<Binary>),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Aggregation {
+    /// Reduces the values of a group to one.
+    Reduce(fn(&[f64]) -> f64),
+    Quantile,
+    /// `topk`, or `bottomk`.
+    Best {
+        is_top: bool,
+    },
+    CountValues,
+}
+
+/// `by (…)` and `on (…)`, or `without (…)` and `ignoring (…)`.
+#[derive(Debug, Clone)]
+pub enum Grouping {
+    Only(Vec<String>),
+    Without(Vec<String>),
+}
+
+#[derive(Debug)]
+pub struct Binary {
+    pub operator: Operator,
+    pub left: Expr,
+    pub right: Expr,
+    /// Whether a comparison returns 0 or 1, and not the values for which it holds.
+    pub is_bool: bool,
+    pub matching: Grouping,
+    pub many: Option<Many>,
+}
+
+/// `group_left (…)` or `group_right (…)`.
+#[derive(Debug)]
+pub struct Many {
+    pub is_left: bool,
+    /// The labels that are copied from the other side.
+    pub copied: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Operator {
+    Arithmetic(fn(f64, f64) -> f64),
+    Comparison(fn(&f64, &f64) -> bool),
+    And,
+    Or,
+    Unless,
+}
+
+impl Expr {
+    pub fn kind(&self) -> Type {
+        match self {
+            Self::Number(_) => Type::Scalar,
+            Self::Text(_) => Type::Text,
+            Self::Range { .. } | Self::Subquery { .. } => Type::Range,
+            Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => Type::Scalar,
+            Self::Binary(it) if it.left.kind() == Type::Scalar => it.right.kind(),
+            _ => Type::Vector,
+        }
+    }
+
+    /// Returns the string of an argument that the parser has found to be one.
+    pub fn text(&self) -> &str {
+        if let Self::Text(text) = self { text } else { "" }
+    }
+}
+
+impl Grouping {
+    /// Returns the labels by which a series is grouped or matched.
+    pub fn of(&self, labels: &Labels) -> Labels {
+        let counts = |name: &String| match self {
+            Self::Only(names) => names.contains(name),
+            Self::Without(names) => name != NAME && !names.contains(name),
+        };
+        let kept = labels.iter().filter(|(name, _)| counts(name));
+        kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+}

@@ -1,0 +1,229 @@
+//! The table of all functions, and those that work on instant vectors.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+use crate::data::{Error, Line};
+use crate::labels::{Labels, NAME, get, set};
+use crate::matcher::anchored;
+use crate::statistics;
+use crate::types::Type;
+use crate::windows::OverTime;
+
+/// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
+const LABEL_BYTES_MAX: usize = 16 << 10;
+
+/// Is called with the labels of each new line, and fails if the query has no room or time left for it.
+pub trait Admit: FnMut(&Labels) -> Result<(), Error> {}
+
+impl<T: FnMut(&Labels) -> Result<(), Error>> Admit for T {}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Function {
+    OverTime(OverTime),
+    /// A function of each value and of `scalars` further arguments. It may remove the value.
+    Math {
+        of: fn(f64, &[f64]) -> Option<f64>,
+        scalars: usize,
+    },
+    Round,
+    /// A part of the date in UTC.
+    Date(fn(DateTime) -> i16),
+    Absent,
+    AbsentOverTime,
+    HistogramQuantile,
+    LabelJoin,
+    LabelReplace,
+    Pi,
+    Scalar,
+    Sort {
+        is_descending: bool,
+    },
+    Time,
+    Timestamp,
+    Vector,
+}
+
+impl Function {
+    pub fn named(name: &str) -> Option<Self> {
+        let math = |scalars, of| Self::Math { of, scalars };
+        Some(match name {
+            "abs" => math(0, |x, _| Some(x.abs())),
+            "ceil" => math(0, |x, _| Some(x.ceil())),
+            "floor" => math(0, |x, _| Some(x.floor())),
+            "exp" => math(0, |x, _| Some(x.exp())),
+            "ln" => math(0, |x, _| Some(x.ln())),
+            "log2" => math(0, |x, _| Some(x.log2())),
+            "log10" => math(0, |x, _| Some(x.log10())),
+            "sqrt" => math(0, |x, _| Some(x.sqrt())),
+            "sgn" => math(0, |x, _| Some(if x == 0.0 { x } else { x.signum() })),
+            "clamp_min" => math(1, |x, it| Some(clamp(x, it[0], f64::INFINITY))),
+            "clamp_max" => math(1, |x, it| Some(clamp(x, f64::NEG_INFINITY, it[0]))),
+            "clamp" => {
+                math(2, |x, it| if it[1] < it[0] { None } else { Some(clamp(x, it[0], it[1])) })
+            }
+            "round" => Self::Round,
+            "minute" => Self::Date(|it| it.minute().into()),
+            "hour" => Self::Date(|it| it.hour().into()),
+            "day_of_week" => Self::Date(|it| it.weekday().to_sunday_zero_offset().into()),
+            "day_of_month" => Self::Date(|it| it.day().into()),
+            "day_of_year" => Self::Date(DateTime::day_of_year),
+            "days_in_month" => Self::Date(|it| it.days_in_month().into()),
+            "month" => Self::Date(|it| it.month().into()),
+            "year" => Self::Date(DateTime::year),
+            "absent" => Self::Absent,
+            "absent_over_time" => Self::AbsentOverTime,
+            "histogram_quantile" => Self::HistogramQuantile,
+            "label_join" => Self::LabelJoin,
+            "label_replace" => Self::LabelReplace,
+            "pi" => Self::Pi,
+            "scalar" => Self::Scalar,
+            "sort" => Self::Sort { is_descending: false },
+            "sort_desc" => Self::Sort { is_descending: true },
+            "time" => Self::Time,
+            "timestamp" => Self::Timestamp,
+            "vector" => Self::Vector,
+            _ => Self::OverTime(OverTime::named(name)?),
+        })
+    }
+
+    /// Returns the types of the arguments of a call that has `given` arguments, and how many are required.
+    pub fn arguments(self, given: usize) -> (Vec<Type>, usize) {
+        use Type::{Range, Scalar, Text, Vector};
+        let types = match self {
+            Self::Round => return (vec![Vector, Scalar], 1),
+            Self::Date(_) => return (vec![Vector], 0),
+            Self::OverTime(OverTime::Quantile) => vec![Scalar, Range],
+            Self::OverTime(OverTime::Prediction) => vec![Range, Scalar],
+            Self::OverTime(_) | Self::AbsentOverTime => vec![Range],
+            Self::Math { scalars, .. } => [vec![Vector], vec![Scalar; scalars]].concat(),
+            Self::HistogramQuantile => vec![Scalar, Vector],
+            Self::LabelJoin => [vec![Vector], vec![Text; given.max(3) - 1]].concat(),
+            Self::LabelReplace => vec![Vector, Text, Text, Text, Text],
+            Self::Pi | Self::Time => vec![],
+            Self::Vector => vec![Scalar],
+            Self::Absent | Self::Scalar | Self::Sort { .. } | Self::Timestamp => vec![Vector],
+        };
+        let required = types.len();
+        (types, required)
+    }
+}
+
+fn clamp(value: f64, low: f64, high: f64) -> f64 {
+    if [value, low, high].iter().any(|it| it.is_nan()) {
+        f64::NAN
+    } else {
+        value.min(high).max(low)
+    }
+}
+
+/// Rounds to a multiple of `unit`. A half is rounded up.
+pub fn round(value: f64, unit: f64) -> f64 {
+    // Dividing by 10 is exact more often than multiplying by 0.1.
+    let per_one = 1.0 / unit;
+    (value * per_one + 0.5).floor() / per_one
+}
+
+/// Returns a part of the date of a time in Unix seconds.
+pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
+    let time = Timestamp::from_second(seconds as i64).ok().filter(|_| seconds.is_finite());
+    time.map_or(f64::NAN, |time| part(TimeZone::UTC.to_datetime(time)).into())
+}
+
+/// Replaces each value by the result of `function`, which also gets the number of the step. Removes the metrics' names.
+pub fn map(mut lines: Vec<Line>, function: impl Fn(usize, f64) -> Option<f64>) -> Vec<Line> {
+    for line in &mut lines {
+        line.labels.remove(NAME);
+        for (step, value) in line.values.iter_mut().enumerate() {
+            *value = value.and_then(|value| function(step, value));
+        }
+    }
+    lines
+}
+
+/// Returns the values that the lines have at a step.
+pub fn values_at(lines: &[Line], step: usize) -> impl Iterator<Item = f64> {
+    lines.iter().filter_map(move |line| line.values[step])
+}
+
+/// `label_replace`. The texts are the label to set, its new value, the label to read, and the regular expression.
+pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
+    let [target, replacement, source, regex] = texts[..] else { return Ok(()) };
+    let regex = anchored(regex).map_err(Error::Failed)?;
+    let groups = replacement.matches('$').count();
+    relabel(lines, target, admit, |labels| {
+        let Some(found) = regex.captures(get(labels, source)) else { return Ok(None) };
+        check_length(groups * found[0].len())?;
+        let mut value = String::new();
+        found.expand(replacement, &mut value);
+        Ok(Some(value))
+    })
+}
+
+/// `label_join`. The texts are the label to set, the separator, and the labels to read.
+pub fn label_join(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
+    let [target, separator, sources @ ..] = texts else { return Ok(()) };
+    relabel(lines, target, admit, |labels| {
+        let parts: Vec<_> = sources.iter().map(|name| get(labels, name)).collect();
+        check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
+        Ok(Some(parts.join(separator)))
+    })
+}
+
+fn relabel(
+    lines: &mut [Line],
+    target: &str,
+    mut admit: impl Admit,
+    value: impl Fn(&Labels) -> Result<Option<String>, Error>,
+) -> Result<(), Error> {
+    check_label(target)?;
+    for line in lines {
+        if let Some(value) = value(&line.labels)? {
+            set(&mut line.labels, target, &value);
+        }
+        admit(&line.labels)?;
+    }
+    Ok(())
+}
+
+fn check_length(bytes: usize) -> Result<(), Error> {
+    if bytes > LABEL_BYTES_MAX {
+        return Err(Error::Failed("the new labels are too long".to_owned()));
+    }
+    Ok(())
+}
+
+/// Fails unless a query can refer to a label of this name.
+pub fn check_label(name: &str) -> Result<(), Error> {
+    let is_valid = name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Error::Failed(format!("{name:?} is not a name for a label")))
+    }
+}
+
+/// `histogram_quantile`. `shares` has the quantile for each step. Lines without a valid label `le` are ignored.
+pub fn histogram_quantile(shares: &[f64], lines: Vec<Line>) -> Vec<Line> {
+    let mut histograms = BTreeMap::<_, Vec<_>>::new();
+    for Line { mut labels, values } in lines {
+        if let Some(bound) = labels.remove("le").and_then(|bound| bound.parse::<f64>().ok()) {
+            histograms.entry(labels).or_default().push((bound, values));
+        }
+    }
+    let line = |(mut labels, buckets): (Labels, Vec<(f64, Vec<Option<f64>>)>)| {
+        labels.remove(NAME);
+        let value = |(step, share): (usize, &f64)| {
+            let present =
+                buckets.iter().filter_map(|(bound, counts)| Some((*bound, counts[step]?)));
+            let mut present: Vec<_> = present.collect();
+            (!present.is_empty()).then(|| statistics::histogram_quantile(*share, &mut present))
+        };
+        Line { labels, values: shares.iter().enumerate().map(value).collect() }
+    };
+    histograms.into_iter().map(line).collect()
+}

@@ -1,0 +1,130 @@
+//! Splits the text of a query into tokens.
+
+use crate::data::MS_MAX;
+
+/// Longer signs come first, so that `<=` is not read as `<`.
+const SIGNS: [&str; 24] = [
+    "==", "!=", "<=", ">=", "=~", "!~", "<", ">", "=", "+", "-", "*", "/", "%", "^", "(", ")", "{",
+    "}", "[", "]", ",", ":", "@",
+];
+
+/// The units of a duration in milliseconds. `ms` comes before `m`, for the same reason.
+const UNITS: [(&str, i64); 7] = [
+    ("ms", 1),
+    ("s", 1_000),
+    ("m", 60_000),
+    ("h", 3_600_000),
+    ("d", 86_400_000),
+    ("w", 604_800_000),
+    ("y", 31_536_000_000),
+];
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Token<'a> {
+    /// A name or a keyword.
+    Word(&'a str),
+    Number(f64),
+    /// Milliseconds.
+    Duration(i64),
+    Text(String),
+    Sign(&'static str),
+    End,
+}
+
+/// Returns each token with its position in bytes. The last one is [`Token::End`]. An error has a position too.
+pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
+    let (mut tokens, mut rest, mut in_brackets) = (Vec::new(), text, false);
+    loop {
+        rest = rest.trim_start();
+        let at = text.len() - rest.len();
+        let (token, length) = match rest.chars().next() {
+            None => (Token::End, 0),
+            Some('#') => {
+                rest = rest.split_once('\n').map_or("", |(_, next_line)| next_line);
+                continue;
+            }
+            Some(quote @ ('"' | '\'' | '`')) => quoted(rest, quote).map_err(|why| (at, why))?,
+            Some('0'..='9' | '.') => number(rest).map_err(|why| (at, why))?,
+            // In `[5m:1m]` the colon is a sign. Elsewhere it is a part of a name.
+            Some(first) if is_of_word(first) && !(first == ':' && in_brackets) => {
+                let length = rest.find(|c| !is_of_word(c)).unwrap_or(rest.len());
+                (Token::Word(&rest[..length]), length)
+            }
+            Some(other) => match SIGNS.into_iter().find(|sign| rest.starts_with(sign)) {
+                Some(sign) => (Token::Sign(sign), sign.len()),
+                None => return Err((at, format!("unexpected character {other:?}"))),
+            },
+        };
+        in_brackets = (in_brackets || token == Token::Sign("[")) && token != Token::Sign("]");
+        tokens.push((at, token));
+        if length == 0 {
+            return Ok(tokens);
+        }
+        rest = &rest[length..];
+    }
+}
+
+fn is_of_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_' || c == ':'
+}
+
+/// Reads the number or the duration at the beginning of `rest`. Returns it with its length.
+fn number(rest: &str) -> Result<(Token<'static>, usize), String> {
+    let (mut before, is_hex) = (' ', rest.starts_with("0x") || rest.starts_with("0X"));
+    let ends = |c: char| {
+        let is_exponent = matches!((before, c), ('e' | 'E', '+' | '-')) && !is_hex;
+        before = c;
+        !(c.is_ascii_alphanumeric() || c == '.' || is_exponent)
+    };
+    let text = &rest[..rest.find(ends).unwrap_or(rest.len())];
+    let number = match is_hex {
+        true => u64::from_str_radix(&text[2..], 16).ok().map(|number| number as f64),
+        false => text.parse().ok(),
+    };
+    let token = number.map(Token::Number).or_else(|| duration_ms(text).map(Token::Duration));
+    let token =
+        token.ok_or_else(|| format!("{text} is not a number, or a duration such as 1h30m"))?;
+    Ok((token, text.len()))
+}
+
+/// Parses a duration such as `5m` or `1h30m`, and returns its milliseconds.
+#[must_use]
+pub fn duration_ms(mut text: &str) -> Option<i64> {
+    let mut total = None;
+    while !text.is_empty() {
+        let (digits, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+        let (unit, unit_ms) = UNITS.into_iter().find(|(unit, _)| rest.starts_with(unit))?;
+        let ms = digits.parse::<i64>().ok()?.checked_mul(unit_ms)?;
+        total = Some(ms.checked_add(total.unwrap_or(0))?);
+        text = &rest[unit.len()..];
+    }
+    total.filter(|ms| *ms <= MS_MAX)
+}
+
+/// Reads the string at the beginning of `rest`. Returns it with its length. The escapes are those of Go.
+fn quoted(rest: &str, quote: char) -> Result<(Token<'static>, usize), String> {
+    let (mut text, mut chars) = (String::new(), rest[1..].chars());
+    loop {
+        text.push(match chars.next().ok_or("this string has no closing quote")? {
+            c if c == quote => return Ok((Token::Text(text), rest.len() - chars.as_str().len())),
+            '\\' if quote != '`' => escaped(&mut chars)
+                .ok_or("this string has an unknown escape: write \\\\ for a backslash")?,
+            c => c,
+        });
+    }
+}
+
+fn escaped(chars: &mut std::str::Chars<'_>) -> Option<char> {
+    let digits = match chars.next()? {
+        c @ ('\\' | '"' | '\'') => return Some(c),
+        'n' => return Some('\n'),
+        'r' => return Some('\r'),
+        't' => return Some('\t'),
+        'x' => 2,
+        'u' => 4,
+        'U' => 8,
+        _ => return None,
+    };
+    let code = (0..digits).try_fold(0, |code, _| Some(code << 4 | chars.next()?.to_digit(16)?));
+    char::from_u32(code?)
+}

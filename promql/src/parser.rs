@@ -1,0 +1,364 @@
+//! Builds the tree of a query by precedence climbing, and checks its types.
+
+use crate::data::Error;
+use crate::expr::{Aggregation, Binary, Expr, Grouping, Many, Operator};
+use crate::functions::Function;
+use crate::labels::NAME;
+use crate::lexer::{Token, tokens};
+use crate::matcher::Matcher;
+use crate::statistics;
+use crate::types::Type;
+
+/// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. The
+/// longest query of the dashboard "Node Exporter Full" has fewer than 30.
+const OPERANDS_MAX: usize = 200;
+
+/// The maximum number of conditions on labels in a query. Each may be a regular expression of a megabyte.
+const MATCHERS_MAX: usize = 200;
+
+/// The step of a subquery that names none. It is the default of Prometheus.
+const SUBQUERY_MS: i64 = 60_000;
+
+/// The precedence of `^`, which binds more tightly than a sign and groups to the right.
+const POWER: u8 = 6;
+
+struct Parser<'a> {
+    text: &'a str,
+    tokens: Vec<(usize, Token<'a>)>,
+    next: usize,
+    operands: usize,
+    matchers: usize,
+}
+
+pub fn parse(text: &str) -> Result<Expr, Error> {
+    let tokens = tokens(text).map_err(|(at, why)| invalid(text, at, &why))?;
+    let mut parser = Parser { text, tokens, next: 0, operands: 0, matchers: 0 };
+    let expr = parser.expression(0)?;
+    match parser.peek() {
+        Token::End => Ok(expr),
+        _ => parser.expected("an operator or the end"),
+    }
+}
+
+/// Returns an error that begins with the line and the column, as Grafana's editor expects.
+fn invalid(text: &str, at: usize, why: &str) -> Error {
+    let line = text[..at].matches('\n').count() + 1;
+    let column = text[..at].chars().rev().take_while(|c| *c != '\n').count() + 1;
+    Error::Invalid(format!("{line}:{column}: parse error: {why}"))
+}
+
+/// Returns the operator that a token stands for, with its precedence.
+fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
+    use Operator::{And, Arithmetic, Comparison, Or, Unless};
+    let (Token::Sign(text) | Token::Word(text)) = token else { return None };
+    Some(match text.to_ascii_lowercase().as_str() {
+        "or" => (Or, 1),
+        "and" => (And, 2),
+        "unless" => (Unless, 2),
+        "==" => (Comparison(f64::eq), 3),
+        "!=" => (Comparison(f64::ne), 3),
+        "<" => (Comparison(f64::lt), 3),
+        "<=" => (Comparison(f64::le), 3),
+        ">" => (Comparison(f64::gt), 3),
+        ">=" => (Comparison(f64::ge), 3),
+        "+" => (Arithmetic(|a, b| a + b), 4),
+        "-" => (Arithmetic(|a, b| a - b), 4),
+        "*" => (Arithmetic(|a, b| a * b), 5),
+        "/" => (Arithmetic(|a, b| a / b), 5),
+        "%" => (Arithmetic(|a, b| a % b), 5),
+        "^" => (Arithmetic(f64::powf), POWER),
+        _ => return None,
+    })
+}
+
+/// Returns the aggregation with this name, and the types of its arguments.
+fn aggregation(name: &str) -> Option<(Aggregation, &'static [Type])> {
+    use Type::{Scalar, Text, Vector};
+    Some(match name.to_ascii_lowercase().as_str() {
+        "topk" => (Aggregation::Best { is_top: true }, &[Scalar, Vector]),
+        "bottomk" => (Aggregation::Best { is_top: false }, &[Scalar, Vector]),
+        "quantile" => (Aggregation::Quantile, &[Scalar, Vector]),
+        "count_values" => (Aggregation::CountValues, &[Text, Vector]),
+        "group" => (Aggregation::Reduce(|_| 1.0), &[Vector]),
+        name => (Aggregation::Reduce(statistics::named(name)?), &[Vector]),
+    })
+}
+
+impl<'a> Parser<'a> {
+    fn peek(&self) -> &Token<'a> {
+        &self.tokens[self.next].1
+    }
+
+    /// Skips the next token if it is this sign or keyword.
+    fn eat(&mut self, wanted: &str) -> bool {
+        let is_next = self.sees(wanted);
+        self.next += usize::from(is_next);
+        is_next
+    }
+
+    fn sees(&self, wanted: &str) -> bool {
+        matches!(self.peek(), Token::Sign(text) | Token::Word(text) if text.eq_ignore_ascii_case(wanted))
+    }
+
+    fn expect(&mut self, sign: &str) -> Result<(), Error> {
+        if self.eat(sign) { Ok(()) } else { self.expected(&format!("\"{sign}\"")) }
+    }
+
+    fn expected<T>(&self, what: &str) -> Result<T, Error> {
+        self.fail(self.next, &format!("expected {what}"))
+    }
+
+    fn fail<T>(&self, token: usize, why: &str) -> Result<T, Error> {
+        Err(invalid(self.text, self.tokens[token].0, why))
+    }
+
+    /// Parses operands that are joined by operators of at least this precedence.
+    fn expression(&mut self, lowest: u8) -> Result<Expr, Error> {
+        let mut left = self.operand()?;
+        while let Some((operator, rank)) = operator(self.peek()).filter(|(_, rank)| *rank >= lowest)
+        {
+            let at = self.next;
+            self.next += 1;
+            let is_bool = self.eat("bool");
+            let matching = self.grouping("on", "ignoring")?;
+            let many = if matching.is_some() { self.many()? } else { None };
+            let right = self.expression(if rank == POWER { rank } else { rank + 1 })?;
+            let has_matching = matching.is_some();
+            let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
+            let binary = Binary { operator, left, right, is_bool, matching, many };
+            if let Some(why) = mistake(&binary, has_matching) {
+                return self.fail(at, why);
+            }
+            left = Expr::Binary(Box::new(binary));
+        }
+        Ok(left)
+    }
+
+    fn many(&mut self) -> Result<Option<Many>, Error> {
+        let is_left = self.eat("group_left");
+        if !is_left && !self.eat("group_right") {
+            return Ok(None);
+        }
+        let copied = if self.sees("(") { self.names()? } else { Vec::new() };
+        Ok(Some(Many { is_left, copied }))
+    }
+
+    fn grouping(&mut self, only: &str, without: &str) -> Result<Option<Grouping>, Error> {
+        Ok(if self.eat(only) {
+            Some(Grouping::Only(self.names()?))
+        } else if self.eat(without) {
+            Some(Grouping::Without(self.names()?))
+        } else {
+            None
+        })
+    }
+
+    fn names(&mut self) -> Result<Vec<String>, Error> {
+        self.list(["(", ")"], |parser| parser.label().map(str::to_owned))
+    }
+
+    fn label(&mut self) -> Result<&'a str, Error> {
+        let Token::Word(name) = *self.peek() else { return self.expected("the name of a label") };
+        self.next += 1;
+        Ok(name)
+    }
+
+    /// Parses items between two signs. A comma may follow the last item.
+    fn list<T>(
+        &mut self,
+        [open, close]: [&str; 2],
+        item: impl Fn(&mut Self) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        self.expect(open)?;
+        let mut items = Vec::new();
+        while !self.eat(close) {
+            items.push(item(self)?);
+            if !self.eat(",") {
+                return self.expect(close).map(|()| items);
+            }
+        }
+        Ok(items)
+    }
+
+    fn operand(&mut self) -> Result<Expr, Error> {
+        let at = self.next;
+        self.count_operand()?;
+        let token = self.peek().clone();
+        self.next += usize::from(!matches!(token, Token::End | Token::Sign("{")));
+        let expr = match token {
+            Token::Sign(sign @ ("+" | "-")) => return self.signed(at, sign == "-"),
+            Token::Sign("(") => {
+                let inner = self.expression(0)?;
+                self.expect(")")?;
+                inner
+            }
+            Token::Sign("{") => self.selector(at, None)?,
+            Token::Number(number) => Expr::Number(number),
+            Token::Text(text) => Expr::Text(text),
+            Token::Word(word) => self.named(at, word)?,
+            _ => return self.fail(at, "expected a number, a metric or a function"),
+        };
+        self.suffixes(expr)
+    }
+
+    fn count_operand(&mut self) -> Result<(), Error> {
+        self.operands += 1;
+        if self.operands > OPERANDS_MAX {
+            return self.fail(self.next, &format!("a query has at most {OPERANDS_MAX} operands"));
+        }
+        Ok(())
+    }
+
+    fn signed(&mut self, at: usize, is_negative: bool) -> Result<Expr, Error> {
+        let right = self.expression(POWER)?;
+        if !matches!(right.kind(), Type::Scalar | Type::Vector) {
+            return self.fail(at, "a sign needs a scalar or an instant vector");
+        }
+        if !is_negative {
+            return Ok(right);
+        }
+        let (operator, left) = (Operator::Arithmetic(|_, value| -value), Expr::Number(0.0));
+        let (is_bool, matching, many) = (false, Grouping::Without(Vec::new()), None);
+        Ok(Expr::Binary(Box::new(Binary { operator, left, right, is_bool, matching, many })))
+    }
+
+    /// Parses what begins with a word: a number, an aggregation, a call or a selector.
+    fn named(&mut self, at: usize, word: &str) -> Result<Expr, Error> {
+        if word.eq_ignore_ascii_case("inf") || word.eq_ignore_ascii_case("nan") {
+            return Ok(Expr::Number(word.parse().unwrap_or(f64::NAN)));
+        }
+        let is_applied = ["(", "by", "without"].iter().any(|next| self.sees(next));
+        if let Some((aggregation, types)) = aggregation(word).filter(|_| is_applied) {
+            let before = self.grouping("by", "without")?;
+            let args = self.list(["(", ")"], |parser| parser.expression(0))?;
+            self.check_arguments(at, word, &args, types, types.len())?;
+            let grouping = if before.is_some() { before } else { self.grouping("by", "without")? };
+            let grouping = grouping.unwrap_or(Grouping::Only(Vec::new()));
+            return Ok(Expr::Aggregate(aggregation, grouping, args));
+        }
+        if !self.sees("(") {
+            return self.selector(at, Some(word));
+        }
+        let Some(function) = Function::named(word) else {
+            return self
+                .fail(at, &format!("the function {word} is unknown, or AKLight does not have it"));
+        };
+        let args = self.list(["(", ")"], |parser| parser.expression(0))?;
+        let (types, required) = function.arguments(args.len());
+        self.check_arguments(at, word, &args, &types, required)?;
+        Ok(Expr::Call(function, args))
+    }
+
+    fn check_arguments(
+        &self,
+        at: usize,
+        name: &str,
+        args: &[Expr],
+        types: &[Type],
+        required: usize,
+    ) -> Result<(), Error> {
+        let fit = args.iter().zip(types).all(|(arg, kind)| arg.kind() == *kind);
+        if fit && (required..=types.len()).contains(&args.len()) {
+            return Ok(());
+        }
+        let types: Vec<_> = types.iter().map(Type::to_string).collect();
+        let types = if types.is_empty() { "no argument".to_owned() } else { types.join(", ") };
+        self.fail(at, &format!("{name} takes {types}"))
+    }
+
+    fn selector(&mut self, at: usize, name: Option<&str>) -> Result<Expr, Error> {
+        let mut matchers =
+            if self.sees("{") { self.list(["{", "}"], Self::matcher)? } else { Vec::new() };
+        matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name).ok()));
+        if matchers.iter().all(|matcher| matcher.accepts("")) {
+            return self.fail(at, "a selector needs a name, or a label that must not be empty");
+        }
+        Ok(Expr::Selector { matchers, offset_ms: 0 })
+    }
+
+    fn matcher(&mut self) -> Result<Matcher, Error> {
+        self.matchers += 1;
+        if self.matchers > MATCHERS_MAX {
+            return self.fail(self.next, &format!("a query has at most {MATCHERS_MAX} conditions"));
+        }
+        let name = self.label()?;
+        let Some(sign) = ["=", "!=", "=~", "!~"].into_iter().find(|sign| self.eat(sign)) else {
+            return self.expected("=, !=, =~ or !~");
+        };
+        let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
+        let matcher = Matcher::new(name, sign, value).or_else(|why| self.fail(self.next, &why))?;
+        self.next += 1;
+        Ok(matcher)
+    }
+
+    /// Parses the ranges and offsets behind an operand.
+    fn suffixes(&mut self, mut expr: Expr) -> Result<Expr, Error> {
+        loop {
+            let at = self.next;
+            if self.eat("[") {
+                expr = self.range(at, expr)?;
+            } else if self.eat("offset") {
+                let (Expr::Selector { offset_ms, .. }
+                | Expr::Range { offset_ms, .. }
+                | Expr::Subquery { offset_ms, .. }) = &mut expr
+                else {
+                    return self.fail(at, "offset must follow a selector or a range");
+                };
+                *offset_ms = if self.eat("-") { -self.duration(0)? } else { self.duration(0)? };
+            } else if self.sees("@") {
+                return self.fail(at, "AKLight does not have the @ modifier: use offset");
+            } else {
+                return Ok(expr);
+            }
+        }
+    }
+
+    fn range(&mut self, at: usize, expr: Expr) -> Result<Expr, Error> {
+        let range_ms = self.duration(1)?;
+        let every_ms = match self.eat(":") {
+            true if self.sees("]") => Some(SUBQUERY_MS),
+            true => Some(self.duration(1)?),
+            false => None,
+        };
+        self.expect("]")?;
+        match (expr, every_ms) {
+            (Expr::Selector { matchers, offset_ms: 0 }, None) => {
+                Ok(Expr::Range { matchers, range_ms, offset_ms: 0 })
+            }
+            (inner, Some(every_ms)) if inner.kind() == Type::Vector => {
+                Ok(Expr::Subquery { inner: Box::new(inner), range_ms, every_ms, offset_ms: 0 })
+            }
+            _ => self.fail(at, "[5m] must follow a selector, and [5m:1m] an instant vector"),
+        }
+    }
+
+    fn duration(&mut self, least_ms: i64) -> Result<i64, Error> {
+        match *self.peek() {
+            Token::Duration(ms) if ms >= least_ms => {
+                self.next += 1;
+                Ok(ms)
+            }
+            _ => self.expected("a duration such as 5m"),
+        }
+    }
+}
+
+/// Returns what is wrong with the types or the modifiers of an operation.
+fn mistake(binary: &Binary, has_matching: bool) -> Option<&'static str> {
+    let kinds = [binary.left.kind(), binary.right.kind()];
+    let is_comparison = matches!(binary.operator, Operator::Comparison(_));
+    let is_set = matches!(binary.operator, Operator::And | Operator::Or | Operator::Unless);
+    Some(if kinds.iter().any(|kind| matches!(kind, Type::Range | Type::Text)) {
+        "an operator needs scalars or instant vectors: apply a function such as rate to a range"
+    } else if binary.is_bool && !is_comparison {
+        "bool must follow a comparison"
+    } else if is_comparison && !binary.is_bool && kinds == [Type::Scalar; 2] {
+        "a comparison of two scalars needs bool, as in 1 > bool 2"
+    } else if (is_set || has_matching) && kinds != [Type::Vector; 2] {
+        "and, or, unless, on and ignoring need instant vectors on both sides"
+    } else if is_set && binary.many.is_some() {
+        "and, or and unless take no group_left or group_right"
+    } else {
+        return None;
+    })
+}

@@ -1,0 +1,146 @@
+//! Compares the evaluator with recorded answers of Prometheus, and tests its limits.
+
+use aklight_promql::{
+    Answer, Error, Labels, Line, Query, Sample, Selection, Series, Source, Steps,
+};
+
+const SCRIPT: &str = include_str!("answers.txt");
+const FIRST_MS: i64 = 1_700_000_000_000;
+const NOW_MS: i64 = FIRST_MS + 300_000;
+
+struct Stored(Vec<Series>);
+
+impl Source for Stored {
+    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error> {
+        let mut all = self.0.clone();
+        all.retain(|it| selection.matchers.iter().all(|matcher| matcher.matches(&it.labels)));
+        let span = selection.from_ms..=selection.steps.last_ms();
+        all.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
+        Ok(all)
+    }
+}
+
+fn labels(text: &str) -> Labels {
+    let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+fn stored() -> Stored {
+    let sample = |(nth, text): (i64, &str)| match text {
+        "stale" => Some(Sample::end(FIRST_MS + nth * 15_000)),
+        number => Some(Sample::new(FIRST_MS + nth * 15_000, number.parse().ok()?)),
+    };
+    let series = |line: &str| {
+        let (head, values) = line.strip_prefix("series ")?.split_once(' ')?;
+        Some(Series {
+            labels: labels(head),
+            samples: (0..).zip(values.split(' ')).filter_map(sample).collect(),
+        })
+    };
+    Stored(SCRIPT.lines().filter_map(series).collect())
+}
+
+fn at_now(query: &str, source: &mut Stored) -> Result<Vec<Line>, Error> {
+    Ok(match Query::parse(query)?.at(NOW_MS, source)? {
+        Answer::Scalar(line) => vec![line],
+        Answer::Vector(lines) => lines,
+        other => panic!("{other:?}"),
+    })
+}
+
+#[test]
+fn the_answers_are_those_of_prometheus() {
+    let cases: Vec<_> = SCRIPT.split("\nquery ").skip(1).collect();
+    assert!(cases.len() > 90);
+    for case in cases {
+        let (query, expected) = case.split_once('\n').unwrap_or((case, ""));
+        let mut lines = match (at_now(query, &mut stored()), expected.trim()) {
+            (Err(Error::Invalid(_)), "bad_data") | (Err(Error::Failed(_)), "execution") => continue,
+            (answer, _) => answer.unwrap_or_else(|error| panic!("{query}: {error}")),
+        };
+        if !query.starts_with("sort") {
+            lines.sort_by(|one, other| one.labels.cmp(&other.labels));
+        }
+        assert_eq!(lines.len(), expected.lines().count(), "{query}: {lines:?}");
+        for (line, expected) in lines.iter().zip(expected.lines()) {
+            let (head, number) = expected.rsplit_once(' ').expect("labels and a value");
+            let (found, number) =
+                (line.values[0].expect("a value"), number.parse::<f64>().expect("a number"));
+            let is_near = (found - number).abs() <= 1e-12 * number.abs() && number.is_finite();
+            assert!(
+                is_near || found.to_string() == number.to_string(),
+                "{query}: {found} for {expected}"
+            );
+            assert_eq!(line.labels, labels(head.trim()), "{query}");
+        }
+    }
+}
+
+#[test]
+fn each_step_of_a_range_is_the_answer_at_that_time() {
+    let steps = Steps::new(FIRST_MS - 20_000, NOW_MS + 400_000, 20_000).expect("valid");
+    for query in SCRIPT.lines().filter_map(|line| Query::parse(line.strip_prefix("query ")?).ok()) {
+        let Ok(lines) = query.over(steps, &mut stored()) else { continue };
+        for (step, ms) in steps.times().enumerate() {
+            let alone = query
+                .over(Steps::new(ms, ms, 1).expect("valid"), &mut stored())
+                .expect("an answer");
+            let shown = |lines: &[Line], step: usize| {
+                let present = lines.iter().filter_map(|it| Some((&it.labels, it.values[step]?)));
+                format!("{:?}", present.collect::<Vec<_>>())
+            };
+            assert_eq!(shown(&lines, step), shown(&alone, 0), "{query:?} at {ms}");
+        }
+    }
+}
+
+#[test]
+fn a_rate_reaches_back_where_the_source_has_left_samples_out() {
+    let sample = |back: i64, value| Sample {
+        spacing_ms: 600_000,
+        ..Sample::new(NOW_MS - back * 1000, value)
+    };
+    let samples = vec![sample(1000, 100.0), sample(400, 1300.0)];
+    let source = &mut Stored(vec![Series { labels: labels("__name__=a"), samples }]);
+    let steps = Steps::new(NOW_MS - 1_000_000, NOW_MS + 2_000_000, 1_000_000).expect("valid");
+    let mut values = |query| {
+        Query::parse(query)
+            .and_then(|it| it.over(steps, source))
+            .expect("an answer")
+            .remove(0)
+            .values
+    };
+    assert_eq!(values("a"), [Some(100.0), Some(1300.0), None, None]);
+    assert_eq!(values("rate(a[1m])"), [None, Some(2.0), Some(2.0), None]);
+    assert_eq!(values("increase(a[1m])")[1], Some(120.0));
+    assert!(values("increase(a[1d])")[1] < Some(2500.0), "a young series has not grown all day");
+}
+
+#[test]
+fn a_hostile_query_gets_an_error() {
+    let nested = |open: &str, close: &str, count| {
+        format!("{}temperature{}", open.repeat(count), close.repeat(count))
+    };
+    let doubling = r#", "job", "$1$1$1$1", "job", "(.*)")"#;
+    for (query, says) in [
+        (nested("(", ")", 100_000), "at most 200 operands"),
+        (nested("-", "", 100_000), "at most 200 operands"),
+        (nested("", "+1", 100_000), "at most 200 operands"),
+        (nested("label_replace(", doubling, 30), "too long"),
+        ("temperature[1000y:1ms]".to_owned(), "over 100000 steps"),
+        ("temperature[9999999999999999999y]".to_owned(), "is not a number, or a duration"),
+        (r#"a{b=~"(((a{999}){999}){999})"}"#.to_owned(), "regular expression"),
+        (format!("a{{b=~'{}'}}", "()".repeat(1200)), "at most 16 groups"),
+        (
+            r#"count_over_time(count_values("v", vector(time()))[3h:1s])"#.to_owned(),
+            "too much memory",
+        ),
+        ("sum(\n  a @ 5)".to_owned(), "2:5: parse error"),
+    ] {
+        let error =
+            Query::parse(&query).and_then(|it| it.at(NOW_MS, &mut stored())).expect_err(says);
+        assert!(error.to_string().contains(says), "{query:.60}: {error}");
+    }
+    // The deepest tree that is allowed fits on the stack of a test's thread, which is as large as a broker's.
+    assert_eq!(at_now(&nested("abs(", ")", 199), &mut stored()).expect("an answer").len(), 3);
+}

@@ -1,0 +1,74 @@
+//! What the doors for metrics need to write and to query many topics that they know by name.
+
+use aklight_common::{Pattern, series};
+
+use super::{Access, Spans};
+use crate::error::StoreError;
+use crate::history::{self, Hour};
+use crate::read::Sink;
+use crate::read::barrier::{self, READ_WAIT};
+use crate::read::newest::{newest_of, show};
+use crate::read::span::Names;
+
+impl Access {
+    /// Waits until this broker has every record that any broker has acknowledged.
+    ///
+    /// # Errors
+    /// When that cannot be confirmed within two seconds.
+    pub async fn before_comparing(&self) -> Result<(), StoreError> {
+        let behind = barrier::catch_up(&self.store.partitions, READ_WAIT).await;
+        behind.map_err(|error| StoreError::Unavailable(error.to_string()))
+    }
+
+    /// Passes the newest record of each of these topics to `sink`, so that a writer can recognize a repeat. It needs the
+    /// right to write the topics, so the caller must not show the records to its client.
+    ///
+    /// # Errors
+    /// When the caller may not write one of the topics, or the disk does not answer.
+    pub fn last_written(&self, topics: &[&str], sink: Sink<'_>) -> Result<(), StoreError> {
+        let rights = self.caller.rights()?;
+        if let Some(topic) = topics.iter().find(|topic| !rights.may_write(topic.as_bytes())) {
+            self.check_writing(topic)?;
+        }
+        let partitions = &self.store.partitions;
+        show(partitions, &newest_of(partitions, topics), sink).map(drop)
+    }
+
+    /// Returns the number of series in the log, or of those of one source (`job/instance`).
+    #[must_use]
+    pub fn series_count(&self, source: Option<&str>) -> usize {
+        let pattern = format!("{}{}/#", series::PREFIX, source.unwrap_or("+"));
+        let Ok(pattern) = Pattern::new(&pattern) else { return 0 };
+        let partitions = self.store.partitions.iter();
+        partitions.flat_map(|it| it.topics.search(&pattern)).map(|topics| topics.len()).sum()
+    }
+
+    /// Like [`Self::spans`], for topics that are given by name. Those that the caller may not read are left out.
+    ///
+    /// # Errors
+    /// When the caller's credential was revoked.
+    pub fn spans_of(&self, topics: &[&str], budget: usize) -> Result<Spans<'_>, StoreError> {
+        let topics = self.readable_of(topics)?;
+        let prepare = |partition| (partition, Names::among(partition, &topics), budget);
+        Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
+    }
+
+    /// Passes to `sink` the hours since `from_ms` whose samples retention has deleted, for each of these topics that the
+    /// caller may read.
+    ///
+    /// # Errors
+    /// When the caller's credential was revoked, or the disk does not answer.
+    pub fn deleted_hours(
+        &self,
+        topics: &[&str],
+        from_ms: u64,
+        sink: &mut dyn FnMut(&str, Hour),
+    ) -> Result<(), StoreError> {
+        history::deleted_hours(&self.store, &self.readable_of(topics)?, from_ms, sink)
+    }
+
+    fn readable_of<'a>(&self, topics: &[&'a str]) -> Result<Vec<&'a str>, StoreError> {
+        let rights = self.caller.rights()?;
+        Ok(topics.iter().copied().filter(|topic| rights.may_read(topic.as_bytes())).collect())
+    }
+}
