@@ -229,8 +229,8 @@ pub fn parts(topic: &str) -> Option<[&str; 4]> {
 /// Returns the source of a series as `job/instance`. It is the key of its records, so a source stays in one partition.
 #[must_use]
 pub fn source(topic: &str) -> Option<&str> {
-    let [job, instance, ..] = parts(topic)?;
-    Some(&topic[PREFIX.len()..][..job.len() + 1 + instance.len()])
+    let rest = topic.strip_prefix(PREFIX)?;
+    Some(&rest[..memchr::memchr_iter(b'/', rest.as_bytes()).nth(1)?])
 }
 
 /// Returns the level with the name of a series, if that is the exact name.

@@ -261,7 +261,7 @@ impl Shared {
         let Some(file) = segment.file() else { return Ok(None) };
         let start = Next { index: block.index, offset: block.base_offset };
         let mut cursor =
-            Cursor::new(&**file, block.position, summary.size, Some(start), READ_CHUNK_BYTES);
+            Cursor::new(&**file, block.position, summary.size, Some(start), READ_CHUNK_BYTES_MIN);
         while let Step::Batch(_, batch) = cursor.step()? {
             if wanted(&batch) {
                 return Ok(Some(batch));

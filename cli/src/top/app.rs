@@ -201,7 +201,9 @@ impl App {
             BrokerAnswer::Failed(Ask::Queues, error) => self.queues = Some(Err(error)),
             BrokerAnswer::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
             BrokerAnswer::Failed(Ask::Jobs, error) => self.jobs = Some(Err(error)),
-            BrokerAnswer::Metrics(listing) => self.metrics.listing = Some(Ok(listing)),
+            // The answer to an earlier search may come later.
+            BrokerAnswer::Metrics(search, _) if search != self.metrics.question.search => {}
+            BrokerAnswer::Metrics(_, listing) => self.metrics.listing = Some(Ok(listing)),
             BrokerAnswer::Failed(Ask::Metrics(_), error) => self.metrics.listing = Some(Err(error)),
             BrokerAnswer::Time(broker_ms) => self.compare(broker_ms),
             BrokerAnswer::Acted(deed, about) => self.say(format!("{} {about}", deed.done()), false),

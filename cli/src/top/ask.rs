@@ -70,8 +70,8 @@ pub enum BrokerAnswer {
     Queues(Queues),
     /// The jobs and their server.
     Jobs(Jobs),
-    /// Other metrics.
-    Metrics(Listing),
+    /// A search, and the other metrics that it has found.
+    Metrics(String, Listing),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
     /// The broker has stored the user's action on an alert.
@@ -129,7 +129,10 @@ impl Asker {
             }
             Ask::Queues => BrokerAnswer::Queues(self.queues(now_ms).await?),
             Ask::Jobs => BrokerAnswer::Jobs(jobs(&mut client).await?),
-            Ask::Metrics(question) => BrokerAnswer::Metrics(self.metrics(question, now_ms).await?),
+            Ask::Metrics(question) => BrokerAnswer::Metrics(
+                question.search.clone(),
+                self.metrics(question, now_ms).await?,
+            ),
             Ask::Time => BrokerAnswer::Time(client.time_ms().await?),
             Ask::Act(deed, about, record) => {
                 client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;

@@ -420,9 +420,9 @@ fn a_metric_is_searched_and_gets_a_rule() {
     let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
     let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
                          { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
-    app.answered(BrokerAnswer::Metrics(Listing::new(
-        &json!({ "records": records, "left_out": 3 }),
-    )));
+    let listing = Listing::new(&json!({ "records": records, "left_out": 3 }));
+    app.answered(BrokerAnswer::Metrics(question.search, listing));
+    app.answered(BrokerAnswer::Metrics("an earlier search".to_owned(), Listing::new(&json!({}))));
     let shown = screen(&mut app, 80, 24).join("\n");
     for part in ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"]
     {

@@ -288,4 +288,23 @@ impl Spans<'_> {
         }
         Ok(whole)
     }
+
+    /// Like [`Self::read`], but each partition is read only until each of its topics has had a record, or for `round_us`
+    /// after its first one.
+    ///
+    /// # Errors
+    /// When the disk does not answer.
+    pub fn read_round(
+        &mut self,
+        span: &Range<u64>,
+        round_us: u64,
+        sink: Sink<'_>,
+    ) -> Result<bool, StoreError> {
+        let mut whole = true;
+        for (partition, names, budget) in &mut self.0 {
+            whole &=
+                span::walk_one_round(partition, names, (span.clone(), round_us), budget, sink)?;
+        }
+        Ok(whole)
+    }
 }

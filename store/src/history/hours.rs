@@ -35,7 +35,7 @@ pub(crate) fn deleted_hours(
         }
         let here = partition.topics.among(topics);
         let months: Vec<_> =
-            here.iter().map(|(topic, _)| format!("{}{topic}", MONTHS.prefix)).collect();
+            here.iter().map(|(place, _)| format!("{}{}", MONTHS.prefix, topics[*place])).collect();
         let months: Vec<_> = months.iter().map(String::as_str).collect();
         let mut add = |_, _, record: &Record<'_>| {
             let Some(month) = Month::read(record.payload) else { return };

@@ -96,14 +96,13 @@ impl Topics {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
-    /// Returns the statistics of those of these topics that the partition has.
+    /// Returns the statistics of those of these topics that the partition has, each with its place in the list.
     #[must_use]
-    pub fn among(&self, topics: &[&str]) -> Vec<(String, TopicStats)> {
+    pub fn among(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();
-        let find = |topic: &&str| {
-            state.stats.get(topic.as_bytes()).map(|stats| ((*topic).to_owned(), *stats))
-        };
-        topics.iter().filter_map(find).collect()
+        let find =
+            |(place, topic): (usize, &&str)| Some((place, *state.stats.get(topic.as_bytes())?));
+        topics.iter().enumerate().filter_map(find).collect()
     }
 
     /// Returns the topics that match a pattern, with their statistics.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use aklight_common::{Offset, PartitionId, Pattern};
+use foldhash::fast::RandomState;
 
 use super::reader::{self, Sink};
 use super::when::When;
@@ -69,12 +70,26 @@ pub fn newest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<Newest> {
     all.into_iter().collect()
 }
 
-/// Like [`newest`], for topics that are given by name.
+/// Like [`newest`], for topics that are given by name. The result has their order.
 #[must_use]
 pub fn newest_of(partitions: &Partitions, topics: &[&str]) -> Vec<Newest> {
-    let mut all = AllNewest::default();
-    partitions.iter().for_each(|partition| all.add(partition, partition.topics.among(topics)));
-    all.into_iter().collect()
+    let mut all = vec![None::<Newest>; topics.len()];
+    for partition in partitions.iter() {
+        let when = When::of(partition);
+        for (place, stats) in partition.topics.among(topics) {
+            let offset = Offset(stats.last);
+            let time_us = when.came_in_us(offset, stats.last_time_us);
+            if all[place].as_ref().is_none_or(|known| known.time_us < time_us) {
+                all[place] = Some(Newest {
+                    topic: topics[place].to_owned(),
+                    partition: partition.id,
+                    offset,
+                    time_us,
+                });
+            }
+        }
+    }
+    all.into_iter().flatten().collect()
 }
 
 /// Passes the records listed in `all` to `sink` in the order of the log, and returns how many were passed. Each batch
@@ -86,7 +101,7 @@ pub fn newest_of(partitions: &Partitions, topics: &[&str]) -> Vec<Newest> {
 pub fn show(partitions: &Partitions, all: &[Newest], sink: Sink<'_>) -> Result<u64, StoreError> {
     let mut places: Vec<_> = all.iter().map(|newest| (newest.partition, newest.offset)).collect();
     places.sort_unstable();
-    let names: HashSet<_> = all.iter().map(|newest| newest.topic.as_bytes()).collect();
+    let names: HashSet<_, RandomState> = all.iter().map(|newest| newest.topic.as_bytes()).collect();
     let mut places = places.into_iter().peekable();
     let mut count = 0;
     while let Some((id, first)) = places.next() {

@@ -10,6 +10,7 @@ use std::ops::Range;
 use aklight_common::record::Record;
 use aklight_common::{Offset, Pattern};
 use aklight_log::{Batch, BatchHeader};
+use foldhash::fast::RandomState;
 use memchr::memmem::Finder;
 
 use super::reader::{self, Sink, Stride};
@@ -24,7 +25,7 @@ const READ_COST_BYTES: usize = 4 << 10;
 /// The names of the wanted topics of a partition. Each record that is read is tested by looking up its topic in this
 /// set. Matching the topic against the patterns would take several times as long.
 pub struct Names {
-    names: HashSet<Box<[u8]>>,
+    names: HashSet<Box<[u8]>, RandomState>,
     /// Searches the bytes of a batch for the prefix that all wanted topic names share. A batch without this prefix has
     /// no wanted record. The search takes a tenth of the time needed to go through the batch's records and look up each
     /// name.
@@ -50,7 +51,9 @@ impl Names {
     /// Returns those of these topics that the partition has.
     #[must_use]
     pub fn among(partition: &Partition, topics: &[&str]) -> Self {
-        Self::new(partition.topics.among(topics).into_iter().map(|(topic, _)| topic))
+        Self::new(
+            partition.topics.among(topics).into_iter().map(|(place, _)| topics[place].to_owned()),
+        )
     }
 
     fn new(topics: impl Iterator<Item = String>) -> Self {
@@ -72,7 +75,7 @@ impl Names {
 }
 
 /// Returns the longest common prefix of the names.
-fn beginning(names: &HashSet<Box<[u8]>>) -> Vec<u8> {
+fn beginning(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
     let mut names = names.iter();
     let mut all = names.next().map(|name| name.to_vec()).unwrap_or_default();
     for name in names {
@@ -113,12 +116,53 @@ pub fn walk(
     budget: &mut usize,
     sink: Sink<'_>,
 ) -> Result<bool, StoreError> {
+    walk_with(partition, names, &mut Walk { span, round: None }, budget, sink)
+}
+
+/// Like [`walk`], but stops as soon as each topic has had a record, or `round_us` after the first record.
+///
+/// # Errors
+/// When the disk does not answer.
+pub fn walk_one_round(
+    partition: &Partition,
+    names: &Names,
+    (span, round_us): (Range<u64>, u64),
+    budget: &mut usize,
+    sink: Sink<'_>,
+) -> Result<bool, StoreError> {
+    let round = Some((round_us, HashSet::default()));
+    walk_with(partition, names, &mut Walk { span, round }, budget, sink)
+}
+
+/// Which records are still wanted.
+struct Walk<'a> {
+    span: Range<u64>,
+    /// The maximum length of a round, and the topics that it has had.
+    round: Option<(u64, HashSet<&'a [u8], RandomState>)>,
+}
+
+impl<'a> Walk<'a> {
+    /// Notes a record that was passed on, and shortens the span of a round.
+    fn note(&mut self, names: &'a Names, topic: &str, time_us: u64) {
+        let Some((round_us, seen)) = &mut self.round else { return };
+        seen.extend(names.names.get(topic.as_bytes()).map(|name| &**name));
+        self.span.end = self.span.end.min(time_us.saturating_add(*round_us));
+    }
+}
+
+fn walk_with<'a>(
+    partition: &Partition,
+    names: &'a Names,
+    walk: &mut Walk<'a>,
+    budget: &mut usize,
+    sink: Sink<'_>,
+) -> Result<bool, StoreError> {
     if names.names.is_empty() {
         return Ok(true);
     }
     let when = When::of(partition);
     for stretch in when.stretches() {
-        if !walk_stretch(partition, names, &when, stretch, &span, budget, sink)? {
+        if !walk_stretch(partition, names, &when, stretch, walk, budget, sink)? {
             return Ok(false);
         }
     }
@@ -127,22 +171,27 @@ pub fn walk(
 
 /// Reads the records whose timestamps are in `span` from one stretch. A stretch is a part of the partition in which
 /// timestamps never decrease.
-fn walk_stretch(
+fn walk_stretch<'a>(
     partition: &Partition,
-    names: &Names,
+    names: &'a Names,
     when: &When<'_>,
     stretch: &Stretch,
-    span: &Range<u64>,
+    walk: &mut Walk<'a>,
     budget: &mut usize,
     sink: Sink<'_>,
 ) -> Result<bool, StoreError> {
     let wanted = |topic: &str| names.has(topic.as_bytes());
     let end = partition.end().min(stretch.end);
-    let mut next = partition.log.offset_at_time(stretch.from, span.start).max(partition.start());
+    let mut next =
+        partition.log.offset_at_time(stretch.from, walk.span.start).max(partition.start());
     let mut stride = Stride::default();
     let mut search = partition.log.topic_search(&wanted);
     while next < end {
         let from = search.next(next, end);
+        if walk.round.is_some() {
+            // A round is short, so a longer read would mostly decompress records after it.
+            stride = Stride::default();
+        }
         let batches = match reader::read_up_to(partition, from, end, stride.next(next, from)) {
             // Lost records cannot be shown, but the records after them can.
             Err(StoreError::Gap(gap)) => {
@@ -162,8 +211,8 @@ fn walk_stretch(
             // arrival time was estimated. `stretch` is a part of the log in which timestamps never decrease. Its
             // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
             // `span`, none of them is wanted.
-            let is_before = came_in_us < first_time_us && came_in_us < span.start;
-            if is_before || came_in_us >= span.end {
+            let is_before = came_in_us < first_time_us && came_in_us < walk.span.start;
+            if is_before || came_in_us >= walk.span.end {
                 return Ok(true);
             }
             read += batch.body.len();
@@ -174,9 +223,13 @@ fn walk_stretch(
             for record in reader::records_on(batch, from, |name| names.has(name)) {
                 let (offset, record) = record?;
                 let time_us = when.came_in_us(offset, record.time_us);
-                if span.contains(&time_us) && offset < end {
+                if walk.span.contains(&time_us) && offset < end {
                     sink(partition.id, offset, &Record { time_us, ..record });
+                    walk.note(names, record.topic, time_us);
                 }
+            }
+            if walk.round.as_ref().is_some_and(|(_, seen)| seen.len() == names.names.len()) {
+                return Ok(true);
             }
         }
         if *budget < read {

@@ -169,7 +169,8 @@ impl Batch {
 impl Stored {
     fn of(payload: &[u8]) -> Self {
         let ms = |name| number(payload, name).unwrap_or_default() as u64;
-        let deltas = field(payload, "deltas").unwrap_or_default().trim_matches('"').split(' ');
+        let deltas = payload.starts_with(b"{\"deltas\"").then(|| field(payload, "deltas"));
+        let deltas = deltas.flatten().unwrap_or_default().trim_matches('"').split_terminator(' ');
         Self {
             ts_ms: ms("ts"),
             interval_ms: ms("interval_ms"),

@@ -85,10 +85,11 @@ export class Chart {
     const { from, to, lines, limits } = this.data;
     const highest = lines.flat().reduce((most, point) => Math.max(most, point[3]), 0);
     const inSight = limits.filter(([value]) => value > 0 && value <= Math.max(highest * LIMIT_IN_SIGHT, this.least));
-    const ticks = heights(Math.max(this.least, highest, ...inSight.map(([value]) => value)), 4, this.binary);
-    const top = ticks.at(-1);
+    const lowest = lines.flat().reduce((least, point) => Math.min(least, point[2]), 0);
+    const ticks = heights(lowest, Math.max(this.least, highest, ...inSight.map(([value]) => value)), 4, this.binary);
+    const [bottom, top] = [ticks[0], ticks.at(-1)];
     this.x = (at) => SIDE.left + (this.width - SIDE.left - SIDE.right) * (at - from) / (to - from);
-    this.y = (value) => HEIGHT - SIDE.bottom - (HEIGHT - SIDE.top - SIDE.bottom) * value / top;
+    this.y = (value) => HEIGHT - SIDE.bottom - (HEIGHT - SIDE.top - SIDE.bottom) * (value - bottom) / (top - bottom);
     const right = this.width - SIDE.right;
     const foot = HEIGHT - SIDE.bottom;
     const grid = ticks.flatMap((value) => [

@@ -3,10 +3,10 @@
 const DAY = 86400000;
 const TIMES = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), DAY, 2 * DAY, 5 * DAY, 10 * DAY];
 
-/** Returns the marks of a scale from 0 to at least `top`, with about `wanted` steps. The step is a round decimal
- * number, or a power of two for bytes. */
-export function heights(top, wanted, binary) {
-  const rough = Math.max(top, 1e-9) / wanted;
+/** Returns the marks of a scale that includes `bottom`, 0 and `top`, with about `wanted` steps. The step is a round
+ * decimal number, or a power of two for bytes. */
+export function heights(bottom, top, wanted, binary) {
+  const rough = Math.max(top - bottom, 1e-9) / wanted;
   let step;
   if (binary) {
     step = 2 ** Math.ceil(Math.log2(rough));
@@ -15,7 +15,8 @@ export function heights(top, wanted, binary) {
     step = [1, 2, 2.5, 5, 10].find((n) => n * unit >= rough) * unit;
   }
   const count = Math.max(1, Math.ceil(top / step - 1e-9));
-  return Array.from({ length: count + 1 }, (_, n) => n * step);
+  const below = Math.ceil(-bottom / step);
+  return Array.from({ length: below + count + 1 }, (_, n) => (n - below) * step);
 }
 
 /** Returns at most `most` times between `from` and `to`, each with its text. The times are round in the user's time

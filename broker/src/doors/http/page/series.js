@@ -2,7 +2,7 @@
 
 import { get } from './api.js';
 import { arrange, el, setAttribute, setText, table } from './dom.js';
-import { NONE, count, duration, inUnit } from './format.js';
+import { count, duration, inUnit } from './format.js';
 import { isNumber } from './records.js';
 
 export const SERIES = 'metrics/series/#';
@@ -20,7 +20,8 @@ const chosen = new Map();
 function described({ topic, time, payload }) {
   if (typeof payload?.metric !== 'string') return null;
   const labels = Object.entries(payload.labels ?? {}).map(([name, value]) => `${name}=${JSON.stringify(value)}`).join(', ');
-  const unit = typeof payload.unit === 'string' ? payload.unit : '';
+  // Prometheus has the unit in the name.
+  const unit = /_bytes(_total)?$/.test(payload.metric) ? 'bytes' : String(payload.unit ?? '');
   // A rule's name has at most 64 bytes. The beginning of the hash distinguishes the series of one metric.
   const rule = `${payload.metric.replace(/\W/g, '_').slice(0, 48)}-${topic.split('/').at(-1).slice(0, 6)}`;
   return { topic, time, rule, labels, title: payload.metric, payload: { unit, value: isNumber(payload.value) ? payload.value : 0 }, value: payload.value };
@@ -66,10 +67,9 @@ export class SeriesList {
     const all = records.map(described).filter(Boolean);
     this.rows = new Map(all.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
     for (const series of all) {
-      const { root, value, age } = Object.assign(this.rows.get(series.topic), { series });
-      setText(value, isNumber(series.value) ? inUnit(series.value, series.payload.unit) : series.value === 'stale' ? NONE : String(series.value));
+      const { value, age } = Object.assign(this.rows.get(series.topic), { series });
+      setText(value, isNumber(series.value) ? inUnit(series.value, series.payload.unit) : series.value === 'stale' ? 'ended' : String(series.value));
       setText(age, duration(now - series.time));
-      setAttribute(root, 'data-stale', series.value === 'stale' ? '' : null);
     }
     arrange(this.table.body, [...this.rows.values()].map(({ root }) => root));
     this.table.root.hidden = all.length === 0;

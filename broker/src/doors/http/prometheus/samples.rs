@@ -257,8 +257,9 @@ impl<'a, 'log> Group<'a, 'log> {
         Ok(())
     }
 
-    /// Reads the `window_ms` before the last step, and before each multiple of the spacing before that. Where a topic has
-    /// no sample at a moment, the whole time between its neighbours is read: the samples may be rare, or have come late.
+    /// Reads one sample of each topic in the `window_ms` before the last step, and likewise at each multiple of the spacing
+    /// before that. Where a topic has no sample at a moment,
+    /// the whole time between its neighbours is read: the samples may be rare, or have come late.
     fn read_moments(&mut self, window_ms: i64) -> Result<(), Error> {
         let (Selection { steps, from_ms, .. }, spacing_ms) = (*self.selection, self.spacing_ms);
         let skew_ms = self.found.iter().map(skew_ms).sum::<i64>() / self.found.len() as i64;
@@ -270,7 +271,16 @@ impl<'a, 'log> Group<'a, 'log> {
         for back in (0..=(steps.last_ms() - from_ms) / spacing_ms + 1).rev() {
             let moment_ms = steps.last_ms() - back * spacing_ms;
             let end_ms = moment_ms - skew_ms;
-            self.read_whole(&mut spans, end_ms - window_ms..end_ms + 1, none)?;
+            // If the samples are delayed, the round begins later.
+            let span = in_us(end_ms - window_ms..end_ms + DELAY_MS);
+            let mut look =
+                |_, _, record: &Record<'_>| _ = self.take(record, from_ms - 2 * spacing_ms);
+            if !spans
+                .read_round(&span, window_ms.cast_unsigned() * 1000, &mut look)
+                .map_err(of_store)?
+            {
+                return Err(too_much());
+            }
             for ((topic, place), missing) in topics.iter().zip(&firsts).zip(&mut missing) {
                 if self.samples[*place].last().is_none_or(|last| last.ms <= moment_ms - spacing_ms)
                 {
