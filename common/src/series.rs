@@ -24,8 +24,8 @@ pub const PREFIX: &str = "metrics/series/";
 /// The default limit on the series of one source. A node_exporter has about 1,000, and a large exporter 10,000.
 pub const PER_SOURCE_MAX: usize = 20_000;
 
-/// The maximum length of the name, the unit and the labels of a series, as JSON. A whole record then fits into one atomic
-/// write to a collector's pipe.
+/// The maximum length of the name, the unit and the labels of a series, as JSON. A whole record then fits into one
+/// atomic write to a collector's pipe.
 pub const DESCRIPTION_BYTES_MAX: usize = 3_600;
 
 /// The maximum lengths of the levels for the job, the instance and the name. They leave room for `alerts/{rule}/`.
@@ -105,8 +105,8 @@ pub struct Description {
 }
 
 impl Series {
-    /// Describes a series. The labels may be in any order. Of two with the same name, the later one counts. A label with
-    /// an empty value is left out.
+    /// Describes a series. The labels may be in any order. Of two with the same name, the later one counts. A label
+    /// with an empty value is left out.
     ///
     /// # Errors
     /// When the name is empty, or the description is too long.

@@ -11,8 +11,8 @@ use aklight_promql::{Error, Query, Sample, Selection, Series, Source, Steps};
 const VALUES: [f64; 8] =
     [0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
 
-/// In these forms, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a label, `O` for
-/// an operator and `M` for its matching. The first form of each kind ends the recursion.
+/// In these forms, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a label, `O`
+/// for an operator and `M` for its matching. The first form of each kind ends the recursion.
 const FORMS: [(char, &str); 7] = [
     (
         'V',

@@ -92,8 +92,8 @@ pub struct ProducerArgs {
     #[arg(long, env = "AKLIGHT_HOST_ROOT", value_name = "DIR", default_value = "/")]
     pub host_root: PathBuf,
 
-    /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated. A container is scraped if
-    /// it has a label such as aklight.scrape=9100
+    /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated. A container is scraped
+    /// if it has a label such as aklight.scrape=9100
     #[arg(
         long,
         env = "AKLIGHT_SCRAPE",

@@ -4,6 +4,7 @@
 //! values at the same step, because one may replace another over time.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use crate::data::{Error, Line};
 use crate::expr::Grouping::{Only, Without};
@@ -132,14 +133,15 @@ impl Binary {
                 let partner = partners.lines[at];
                 let other = partner.values[step].unwrap_or(f64::NAN);
                 let (left, right) = if is_swapped { (other, value) } else { (value, other) };
-                if !results.contains_key(&at) {
-                    let labels = self.labels(&line.labels, &partner.labels);
-                    admit(&labels)?;
-                    results.insert(at, Line { labels, values: vec![None; line.values.len()] });
-                }
-                if let Some(result) = results.get_mut(&at) {
-                    result.values[step] = self.apply(left, right, left);
-                }
+                let result = match results.entry(at) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => {
+                        let labels = self.labels(&line.labels, &partner.labels);
+                        admit(&labels)?;
+                        new.insert(Line { labels, values: vec![None; line.values.len()] })
+                    }
+                };
+                result.values[step] = self.apply(left, right, left);
             }
             joined.extend(results.into_values());
         }

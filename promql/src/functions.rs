@@ -215,7 +215,7 @@ pub fn histogram_quantile(shares: &[f64], lines: Vec<Line>) -> Vec<Line> {
             histograms.entry(labels).or_default().push((bound, values));
         }
     }
-    let line = |(mut labels, buckets): (Labels, Vec<(f64, Vec<Option<f64>>)>)| {
+    let lines = histograms.into_iter().map(|(mut labels, buckets)| {
         labels.remove(NAME);
         let value = |(step, share): (usize, &f64)| {
             let present =
@@ -224,6 +224,6 @@ pub fn histogram_quantile(shares: &[f64], lines: Vec<Line>) -> Vec<Line> {
             (!present.is_empty()).then(|| statistics::histogram_quantile(*share, &mut present))
         };
         Line { labels, values: shares.iter().enumerate().map(value).collect() }
-    };
-    histograms.into_iter().map(line).collect()
+    });
+    lines.collect()
 }

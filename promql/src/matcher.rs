@@ -4,8 +4,8 @@ use regex_lite::{Regex, RegexBuilder};
 
 use crate::labels::{Labels, get};
 
-/// A compiled regular expression may have this size, and `REGEX_GROWTH` times the size of its text. So counted repetitions
-/// cannot make a short query expensive.
+/// A compiled regular expression may have this size, and `REGEX_GROWTH` times the size of its text. So counted
+/// repetitions cannot make a short query expensive.
 const REGEX_BYTES_MIN: usize = 8 << 10;
 const REGEX_GROWTH: usize = 96;
 

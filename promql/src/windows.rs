@@ -133,8 +133,8 @@ impl OverTime {
         window.samples.len() * if matches!(self, Self::Quantile) { 16 } else { 1 }
     }
 
-    /// Computes the function. `parameter` is its scalar argument, if it has one. `now_ms` is the time of the step, which
-    /// differs from the window's end by the offset.
+    /// Computes the function. `parameter` is its scalar argument, if it has one. `now_ms` is the time of the step,
+    /// which differs from the window's end by the offset.
     pub fn of(self, window: &Window<'_>, parameter: f64, now_ms: i64) -> Option<f64> {
         let last = window.samples.last()?;
         let values = || window.samples.iter().map(|it| it.value).collect::<Vec<_>>();

@@ -1,8 +1,8 @@
 //! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients ask questions.
 //!
-//! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with the
-//! right answer at once. Each job writes to its client's topic. At the end that topic must hold the rows of all of the
-//! client's jobs once, and no others.
+//! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with
+//! the right answer at once. Each job writes to its client's topic. At the end that topic must hold the rows of all of
+//! the client's jobs once, and no others.
 
 use std::cell::Cell;
 use std::fs;

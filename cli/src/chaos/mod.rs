@@ -16,10 +16,10 @@
 //!
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] knows the answers.
 //!
-//! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk. [`producers`],
-//! [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other two use
-//! [`link`] for their connections. [`queue`] adds a sender and workers, except with `--against`, where their queue
-//! would stay behind. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the oracle
+//! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
+//! [`producers`], [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other
+//! two use [`link`] for their connections. [`queue`] adds a sender and workers, except with `--against`, where their
+//! queue would stay behind. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the oracle
 //! ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits until the repaired cluster
 //! has settled and reads it, and [`story`] prints the events of the run.
 //!

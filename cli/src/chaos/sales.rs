@@ -1,7 +1,7 @@
 //! The data and the questions of `aklight chaos --jobs`.
 //!
-//! The answers are computed here, without the SQL engine. Each question has a range of sales of its own, and each row of
-//! its answer has a mark. So an answer that was meant for another question is noticed.
+//! The answers are computed here, without the SQL engine. Each question has a range of sales of its own, and each row
+//! of its answer has a mark. So an answer that was meant for another question is noticed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

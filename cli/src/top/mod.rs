@@ -7,14 +7,14 @@
 //! ```
 //!
 //! These modules do no I/O: `record` (reads topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
-//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `pages`, `metrics`, `detail` and `app` (the
-//! selection, and what keys do), `draw` (the screen). These modules do I/O: `ask` (requests to a broker), `screen` (the
-//! terminal) and `shell` (the event loop).
+//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `pages`, `metrics`,
+//! `detail` and `app` (the selection, and what keys do), `draw` (the screen). These modules do I/O: `ask` (requests to
+//! a broker), `screen` (the terminal) and `shell` (the event loop).
 //!
 //! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
-//! returns the records of the last minutes, and the subscription delivers all new records. Only queues, other metrics and details of
-//! the cluster are requested over HTTP, such as how far each broker's copy of a log is behind the leader's. The mouse
-//! is not supported, and nothing is stored in files.
+//! returns the records of the last minutes, and the subscription delivers all new records. Only queues, other metrics
+//! and details of the cluster are requested over HTTP, such as how far each broker's copy of a log is behind the
+//! leader's. The mouse is not supported, and nothing is stored in files.
 
 mod alert;
 mod app;

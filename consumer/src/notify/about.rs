@@ -10,8 +10,8 @@ use aklight_common::topic::unescape;
 use crate::rules::About;
 use crate::rules::container::machine_of;
 
-/// Names the container, file system, machine, consumer or series that a topic is about, for example `web on host1`. Any other
-/// topic is returned unchanged.
+/// Names the container, file system, machine, consumer or series that a topic is about, for example `web on host1`. Any
+/// other topic is returned unchanged.
 #[must_use]
 pub fn subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();

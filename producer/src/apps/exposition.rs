@@ -1,7 +1,7 @@
 //! Parses the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
-//! OpenMetrics is read as well, without its exemplars. The time that a line may carry is ignored: all samples of a scrape
-//! get the time of the scrape.
+//! OpenMetrics is read as well, without its exemplars. The time that a line may carry is ignored: all samples of a
+//! scrape get the time of the scrape.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

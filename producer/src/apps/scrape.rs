@@ -1,7 +1,8 @@
 //! Scrapes one exporter again and again.
 //!
-//! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a series
-//! that is missing from a scrape is marked as ended. `scrape_samples_refused` counts the lines that were left out.
+//! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a
+//! series that is missing from a scrape is marked as ended. `scrape_samples_refused` counts the lines that were left
+//! out.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,8 +26,8 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// Further lines of an answer are not read, because containers are not measured meanwhile.
 const LINES_MAX: usize = 2 * PER_SOURCE_MAX;
 
-/// A series counts towards the limit for this long after its last sample. Otherwise an exporter that invents new labels for
-/// each scrape would fill the brokers with topics.
+/// A series counts towards the limit for this long after its last sample. Otherwise an exporter that invents new labels
+/// for each scrape would fill the brokers with topics.
 const REMEMBERED_MS: u64 = 86_400_000;
 
 /// The state of one target.

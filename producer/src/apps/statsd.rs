@@ -8,8 +8,8 @@
 //! | `h`, `d` | `name_sum` and `name_count`, because their unit is not known |
 //! | `s` | the gauge `name`: the number of different values in the last second |
 //!
-//! The job is `statsd`, and the instance is the producer. Series that have changed are sent once a second, and all of them
-//! every 15 seconds. Lines that cannot be used are counted in `statsd_refused_lines_total`.
+//! The job is `statsd`, and the instance is the producer. Series that have changed are sent once a second, and all of
+//! them every 15 seconds. Lines that cannot be used are counted in `statsd_refused_lines_total`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::BuildHasher;

@@ -45,7 +45,8 @@ impl FromStr for Given {
 }
 
 impl Given {
-    /// Returns the target. An exporter on this machine is named after the producer, because every machine has a localhost.
+    /// Returns the target. An exporter on this machine is named after the producer, because every machine has a
+    /// localhost.
     #[must_use]
     pub fn target(self, producer: &str) -> Target {
         let Self { job, url } = self;

@@ -289,8 +289,8 @@ impl Spans<'_> {
         Ok(whole)
     }
 
-    /// Like [`Self::read`], but each partition is read only until each of its topics has had a record, or for `round_us`
-    /// after its first one.
+    /// Like [`Self::read`], but each partition is read only until each of its topics has had a record, or for
+    /// `round_us` after its first one.
     ///
     /// # Errors
     /// When the disk does not answer.

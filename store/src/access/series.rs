@@ -20,8 +20,8 @@ impl Access {
         behind.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
-    /// Passes the newest record of each of these topics to `sink`, so that a writer can recognize a repeat. It needs the
-    /// right to write the topics, so the caller must not show the records to its client.
+    /// Passes the newest record of each of these topics to `sink`, so that a writer can recognize a repeat. It needs
+    /// the right to write the topics, so the caller must not show the records to its client.
     ///
     /// # Errors
     /// When the caller may not write one of the topics, or the disk does not answer.
@@ -53,8 +53,8 @@ impl Access {
         Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
     }
 
-    /// Passes to `sink` the hours since `from_ms` whose samples retention has deleted, for each of these topics that the
-    /// caller may read.
+    /// Passes to `sink` the hours since `from_ms` whose samples retention has deleted, for each of these topics that
+    /// the caller may read.
     ///
     /// # Errors
     /// When the caller's credential was revoked, or the disk does not answer.

@@ -4,7 +4,8 @@
 //! them). The other is cAdvisor's, which many dashboards use. A value that has no name in either is called
 //! `aklight_container_…`. `/metrics` shows one scheme, and PromQL has both.
 //!
-//! Each [`Row`] takes its value from the records of one topic. A value that is missing there is left out, never guessed.
+//! Each [`Row`] takes its value from the records of one topic. A value that is missing there is left out, never
+//! guessed.
 
 use std::sync::LazyLock;
 

@@ -4,7 +4,8 @@
 //! - `/livez`, `/readyz`, `/debug/events`: `health`
 //! - `/metrics`: `metrics`
 //! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`
-//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`: `families`
+//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`:
+//!   `families`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and what people do about alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`

@@ -40,7 +40,8 @@ const TURN_WAIT: Duration = Duration::from_secs(3);
 /// The maximum size of a body after decompression. Ten thousand points take about a tenth of it.
 const DECODED_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum number of messages and strings in a body. An empty message has two bytes, and takes over a hundred in memory.
+/// The maximum number of messages and strings in a body. An empty message has two bytes, and takes over a hundred in
+/// memory.
 const FIELDS_MAX: usize = 1_000_000;
 
 /// prost refuses messages that are nested more deeply.
@@ -52,7 +53,8 @@ const PART_BYTES: usize = 4 << 20;
 /// The state that all senders share.
 pub(super) struct Ingest {
     turns: Arc<Semaphore>,
-    /// Held while new series are counted and stored. Other brokers may exceed a limit by what they store at that moment.
+    /// Held while new series are counted and stored. Other brokers may exceed a limit by what they store at that
+    /// moment.
     creating: Mutex<()>,
     /// Held while deltas are added to their totals. So the deltas of one series must be sent to one broker at a time.
     adding: Mutex<()>,
@@ -160,7 +162,8 @@ async fn write(store: &Access, all: &[Points]) -> Result<(), Problem> {
             bytes += points.bytes();
         }
         let records = part.iter().map(|(topic, key, payload)| Record::new(topic, key, payload));
-        store.write_all(&records.collect::<Vec<_>>()).await?;
+        // Without the box, the type of this future is too deep for the compiler's limit.
+        Box::pin(store.write_all(&records.collect::<Vec<_>>())).await?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses it.
+//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses
+//! it.
 //!
 //! ```text
 //! query ─▶ aklight_promql ─▶ catalog (which topics, with which labels) ─▶ samples (which records of the log)
@@ -6,8 +7,8 @@
 //! alerts ─▶ the newest records of alerts and consumers
 //! ```
 //!
-//! Nothing is kept in memory between requests: the newest record of each topic is the index of labels. A caller sees the
-//! series whose topics it may read.
+//! Nothing is kept in memory between requests: the newest record of each topic is the index of labels. A caller sees
+//! the series whose topics it may read.
 
 /// Defines the two handlers of a route: GET with the parameters in the address, and POST with them in a form. Both call
 /// `$answer`, which returns the JSON of `data`.

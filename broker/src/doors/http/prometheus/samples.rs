@@ -1,13 +1,13 @@
 //! Reads the samples of a selector from the log.
 //!
 //! The log is indexed by the time at which records were received, and a query asks for the time at which they were
-//! measured. So a read begins earlier if the sender's clock is ahead, and goes on until each series has a sample after the
-//! query's end. Samples that waited in a sender for hours are found too.
+//! measured. So a read begins earlier if the sender's clock is ahead, and goes on until each series has a sample after
+//! the query's end. Samples that waited in a sender for hours are found too.
 //!
 //! A day of 50 containers has four million samples of one metric. If a selector has many samples and the query does not
-//! need all of them, the log is read only at some moments, for one interval each. The result is what Prometheus would have
-//! after scraping at these moments. Rollups cannot serve here, because they hold no counters. Only for the time that
-//! retention has deleted, the hours of the 30-day rollups are used.
+//! need all of them, the log is read only at some moments, for one interval each. The result is what Prometheus would
+//! have after scraping at these moments. Rollups cannot serve here, because they hold no counters. Only for the time
+//! that retention has deleted, the hours of the 30-day rollups are used.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -257,9 +257,9 @@ impl<'a, 'log> Group<'a, 'log> {
         Ok(())
     }
 
-    /// Reads one sample of each topic in the `window_ms` before the last step, and likewise at each multiple of the spacing
-    /// before that. Where a topic has no sample at a moment,
-    /// the whole time between its neighbours is read: the samples may be rare, or have come late.
+    /// Reads one sample of each topic in the `window_ms` before the last step, and likewise at each multiple of the
+    /// spacing before that. Where a topic has no sample at several moments in a row, that whole time is read: its
+    /// samples may be rare, or have come late.
     fn read_moments(&mut self, window_ms: i64) -> Result<(), Error> {
         let (Selection { steps, from_ms, .. }, spacing_ms) = (*self.selection, self.spacing_ms);
         let skew_ms = self.found.iter().map(skew_ms).sum::<i64>() / self.found.len() as i64;
@@ -285,7 +285,9 @@ impl<'a, 'log> Group<'a, 'log> {
                 if self.samples[*place].last().is_none_or(|last| last.ms <= moment_ms - spacing_ms)
                 {
                     missing.get_or_insert(end_ms - spacing_ms);
-                } else if let Some(since_ms) = missing.take() {
+                } else if let Some(since_ms) =
+                    missing.take().filter(|since_ms| end_ms - since_ms > 2 * spacing_ms)
+                {
                     gaps.entry((since_ms, Some(end_ms))).or_default().push(*topic);
                 }
             }

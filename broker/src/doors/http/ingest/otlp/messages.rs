@@ -1,8 +1,8 @@
 //! The messages of OTLP metrics, with only the fields that are used. The numbers of the fields are those of
 //! opentelemetry-proto 1.5.
 //!
-//! The crate of that name is not used, because it depends on the whole SDK. A `oneof` is written as optional fields, which
-//! have the same encoding. In JSON, a 64-bit number may be a string.
+//! The crate of that name is not used, because it depends on the whole SDK. A `oneof` is written as optional fields,
+//! which have the same encoding. In JSON, a 64-bit number may be a string.
 
 use std::str::FromStr;
 

@@ -28,8 +28,8 @@ const PROTOBUF: &str = "application/x-protobuf";
 
 /// Stores metrics that OpenTelemetry sends by OTLP/HTTP.
 ///
-/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are refused, the others
-/// are stored, and `partialSuccess` names them.
+/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are refused, the
+/// others are stored, and `partialSuccess` names them.
 #[utoipa::path(post, path = "/v1/metrics",
     request_body(content((Object = "application/json", example = json!({"resourceMetrics": []})),
         (String = "application/x-protobuf"))),

@@ -26,7 +26,8 @@ use crate::doors::http::problem::Problem;
 /// The attributes of a resource that become `job` and `instance`.
 const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
 
-/// The attributes that make up `instance` if the resource has no id. A collector reports on many containers of one host.
+/// The attributes that make up `instance` if the resource has no id. A collector reports on many containers of one
+/// host.
 const PLACE: [&str; 6] = [
     "host.name",
     "k8s.namespace.name",
