@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
-use aklight_common::series::Description;
+use aklight_common::series::{self, Description};
 use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
@@ -45,7 +45,10 @@ pub fn names() -> impl Iterator<Item = (String, String)> {
     let metrics = Metric::OF_CONTAINERS.into_iter().chain([Metric::Cost]).map(Metric::name);
     let metrics =
         metrics.map(|name| (format!("{METRICS}.{name}"), format!("metrics/docker/…/{name}")));
-    metrics.chain(OTHERS.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
+    let series = (format!("{METRICS}.series"), format!("{}#", series::PREFIX));
+    metrics
+        .chain([series])
+        .chain(OTHERS.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
 }
 
 /// Returns the table with this name. `metrics.shop` is the table of a user's own numbers below `metrics/shop`.
