@@ -158,16 +158,9 @@ impl Site {
     }
 
     fn audit(&self) -> Vec<Value> {
-        let (mut entries, mut before) = (Vec::new(), String::new());
-        loop {
-            let request = format!("GET /api/records?match=$SYS/audit&limit=1000{before}");
-            let page = self.ask(&request, &self.root()).with(200).json();
-            entries.extend(
-                page["records"].as_array().expect("records").iter().map(|it| it["payload"].clone()),
-            );
-            let Some(next) = page["next"].as_str() else { return entries };
-            before = format!("&before={next}");
-        }
+        let all = self.ask("GET /api/records?match=$SYS/audit&limit=1000", &self.root()).with(200);
+        let all = all.json()["records"].as_array().cloned().expect("records");
+        all.into_iter().map(|record| record["payload"].clone()).collect()
     }
 
     fn wait_for_audit(&self, who: &str, action: &str, allowed: bool) {
@@ -260,13 +253,18 @@ fn invalid_credentials(site: &Site) -> Vec<(&'static str, String)> {
 
 #[test]
 fn nobody_gets_in_and_every_refusal_is_recorded() {
+    // A broker records at most 1,000 refusals of one address in an hour, and each route gets about 19.
+    routes().chunks(45).for_each(are_closed);
+}
+
+fn are_closed(routes: &[Route]) {
     let site = Site::closed();
     let invalid = invalid_credentials(&site);
     let (nothing, viewer) = (site.key("nothing", &[]), site.key("viewer", &["viewer"]));
     let elsewhere = format!("{}Sec-Fetch-Site: same-site\r\n", site.root());
     let mut refused: BTreeMap<String, usize> = BTreeMap::new();
-    for route in routes() {
-        let action = action(&route);
+    for route in routes {
+        let action = action(route);
         let request = action.replace("{name}", "main.js").replace(['{', '*', '}'], "");
         if FOR_EVERYBODY.contains(&action.as_str()) {
             assert_eq!(route.needs, Needs::Nothing);
@@ -280,7 +278,7 @@ fn nobody_gets_in_and_every_refusal_is_recorded() {
                 assert!(matches!(site.ask(&request, &bearer(&nothing)).status, 200 | 404));
             } else {
                 tries.push(("a key without rights", bearer(&nothing), 403));
-                let changes = route.method != "GET" && action != REWIND && !is_query(&route)
+                let changes = route.method != "GET" && action != REWIND && !is_query(route)
                     || action == RECEIVE;
                 if changes || route.path.starts_with("/auth/") {
                     tries.push(("a viewer", bearer(&viewer), 403));
@@ -303,7 +301,8 @@ fn nobody_gets_in_and_every_refusal_is_recorded() {
     for entry in site.audit().iter().filter(|entry| entry["allowed"] == false) {
         *recorded.entry(entry["action"].as_str().expect("an action").to_owned()).or_default() += 1;
     }
-    assert_eq!(recorded.remove("end a session"), Some(1));
+    let ends_a_session = refused.contains_key("DELETE /auth/sessions/{id}");
+    assert_eq!(recorded.remove("end a session"), ends_a_session.then_some(1));
     assert_eq!(recorded, refused);
 }
 
