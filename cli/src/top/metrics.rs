@@ -27,7 +27,7 @@ pub struct Metrics {
     pub question: Question,
     /// What the user is typing.
     pub typing: Option<Typing>,
-    /// The newest answer, or the reason why there is none.
+    /// The newest answer, or the error of the last request.
     pub listing: Option<Result<Listing, String>>,
 }
 

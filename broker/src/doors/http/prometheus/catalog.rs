@@ -158,7 +158,7 @@ impl<'a> Catalog<'a> {
         self.wanted.matchers.iter().filter(|it| it.name == label).find_map(Matcher::only_value)
     }
 
-    /// Returns the topics of a pattern that the caller may read. It is not an error if there are none.
+    /// Returns the topics of a pattern that the caller may read. An empty result is not an error.
     fn topics(&self, pattern: &str) -> Result<Vec<Newest>, Error> {
         let rights = self.store.caller().rights().map_err(of_store)?;
         let topics = readable(&rights, pattern).map(|pattern| self.store.newest(&[pattern]));
