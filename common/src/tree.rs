@@ -271,14 +271,14 @@ struct PatternNode<T> {
     below: Option<T>,
     /// The node of the patterns that continue with `+`.
     any: Option<Box<PatternNode<T>>>,
-    /// The child nodes, by the name of the pattern's next level. Wildcard levels are not stored here. The nodes are
-    /// boxed, because a map reserves room for eleven, and most have one.
-    children: BTreeMap<Box<str>, Box<PatternNode<T>>>,
+    /// The child nodes, sorted by the name of the pattern's next level. Wildcard levels are not stored here. A map would
+    /// reserve room for eleven children, and most nodes have one.
+    children: Vec<(Box<str>, Box<PatternNode<T>>)>,
 }
 
 impl<T> Default for PatternNode<T> {
     fn default() -> Self {
-        Self { value: None, below: None, any: None, children: BTreeMap::new() }
+        Self { value: None, below: None, any: None, children: Vec::new() }
     }
 }
 
@@ -315,12 +315,7 @@ impl<T> PatternTree<T> {
             match level {
                 "#" => slot_is_below = true,
                 "+" => node = node.any.get_or_insert_default(),
-                level => {
-                    if !node.children.contains_key(level) {
-                        node.children.insert(level.into(), Box::default());
-                    }
-                    node = node.children.get_mut(level).expect("it was put there if missing");
-                }
+                level => node = node.child_or_new(level),
             }
         }
         let slot = if slot_is_below { &mut node.below } else { &mut node.value };
@@ -337,7 +332,7 @@ impl<T> PatternTree<T> {
             node = match level {
                 "#" => return node.below.as_ref(),
                 "+" => node.any.as_deref()?,
-                level => node.children.get(level)?,
+                level => node.child(level)?,
             };
         }
         node.value.as_ref()
@@ -369,7 +364,7 @@ impl<T> PatternTree<T> {
             // The topic begins with `$`, so patterns that begin with a wildcard do not match it. The search
             // therefore skips the wildcards at the root.
             let (level, below) = first_level(topic);
-            let Some(child) = self.root.children.get(level) else { return };
+            let Some(child) = self.root.child(level) else { return };
             (node, rest) = (child, below);
         }
         // The result is ignored. It only says whether `visit` stopped the search, which the caller already
@@ -379,6 +374,23 @@ impl<T> PatternTree<T> {
 }
 
 impl<T> PatternNode<T> {
+    fn search(&self, level: &str) -> Result<usize, usize> {
+        self.children.binary_search_by(|(name, _)| (**name).cmp(level))
+    }
+
+    fn child(&self, level: &str) -> Option<&Self> {
+        Some(&self.children[self.search(level).ok()?].1)
+    }
+
+    fn child_or_new(&mut self, level: &str) -> &mut Self {
+        let at = self.search(level).unwrap_or_else(|at| {
+            self.children.reserve_exact(usize::from(self.children.is_empty()));
+            self.children.insert(at, (level.into(), Box::default()));
+            at
+        });
+        &mut self.children[at].1
+    }
+
     fn is_empty(&self) -> bool {
         self.value.is_none()
             && self.below.is_none()
@@ -391,18 +403,19 @@ impl<T> PatternNode<T> {
         if level == "#" {
             return self.below.take();
         }
-        let child = match level {
-            "+" => self.any.as_deref_mut()?,
-            level => &mut **self.children.get_mut(level)?,
+        let at = if level == "+" { None } else { Some(self.search(level).ok()?) };
+        let child = match at {
+            None => self.any.as_deref_mut()?,
+            Some(at) => &mut *self.children[at].1,
         };
         let taken = match rest {
             None => child.value.take(),
             Some(rest) => child.remove(rest),
         };
         if child.is_empty() {
-            match level {
-                "+" => self.any = None,
-                level => drop(self.children.remove(level)),
+            match at {
+                None => self.any = None,
+                Some(at) => drop(self.children.remove(at)),
             }
         }
         taken
@@ -411,7 +424,7 @@ impl<T> PatternNode<T> {
     fn for_each_mut(&mut self, change: &mut dyn FnMut(&mut T)) {
         self.value.iter_mut().chain(&mut self.below).for_each(&mut *change);
         self.any.iter_mut().for_each(|any| any.for_each_mut(change));
-        self.children.values_mut().for_each(|child| child.for_each_mut(change));
+        self.children.iter_mut().for_each(|(_, child)| child.for_each_mut(change));
     }
 
     fn matches<'a>(
@@ -429,7 +442,7 @@ impl<T> PatternNode<T> {
             return self.value.as_ref().map_or(ControlFlow::Continue(()), visit);
         };
         let (level, rest) = first_level(topic);
-        if let Some(child) = self.children.get(level) {
+        if let Some(child) = self.child(level) {
             child.matches(rest, met, visit)?;
         }
         match &self.any {
