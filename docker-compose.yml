@@ -44,6 +44,10 @@ x-broker-environment: &broker-environment
   AKLIGHT_PEERS: "1@broker1:7090,2@broker2:7090,3@broker3:7090"
   # Commands that run in a broker's container read this variable too, and log in as root.
   AKLIGHT_CLUSTER_SECRET_FILE: &secret /app/secret/cluster.secret
+  # A Kafka client connects to the address that a broker names, so each network needs a listener of its own. Containers
+  # use port 9092. Port 19092 is published, and names the published ports (AKLIGHT_KAFKA_ADVERTISE below).
+  AKLIGHT_KAFKA_LISTEN: "0.0.0.0:9092,0.0.0.0:19092"
+  AKLIGHT_MQTT_LISTEN: "0.0.0.0:1883"
   # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"
 
@@ -116,17 +120,21 @@ services:
 
   # Every client needs a key or a login. The ports are published to this machine only all the same, because ports
   # that an engine publishes bypass the host's firewall. For other machines, replace 127.0.0.1 by this machine's
-  # address, and also `localhost` in AKLIGHT_PUBLIC_URL, which is the address in login links.
+  # address, here and in AKLIGHT_KAFKA_ADVERTISE, and also `localhost` in AKLIGHT_PUBLIC_URL, which is the address in
+  # login links. If a port is taken, choose another one, as in `BROKER1_MQTT_PORT=11883 docker-compose up`.
   broker1:
     <<: *broker
     environment:
       <<: *broker-environment
       AKLIGHT_NODE_ID: 1
       AKLIGHT_ADVERTISE: broker1
+      AKLIGHT_KAFKA_ADVERTISE: "broker1:9092,127.0.0.1:${BROKER1_KAFKA_PORT:-9092}"
       AKLIGHT_PUBLIC_URL: *page
     ports:
       - "127.0.0.1:${BROKER1_PORT:-7000}:7000" # the line protocol: nc localhost 7000
       - "127.0.0.1:${BROKER1_HTTP_PORT:-7070}:7070" # the page, /metrics, /cluster
+      - "127.0.0.1:${BROKER1_KAFKA_PORT:-9092}:19092" # Kafka
+      - "127.0.0.1:${BROKER1_MQTT_PORT:-1883}:1883" # MQTT
     volumes: ["broker1-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   broker2:
@@ -135,10 +143,13 @@ services:
       <<: *broker-environment
       AKLIGHT_NODE_ID: 2
       AKLIGHT_ADVERTISE: broker2
+      AKLIGHT_KAFKA_ADVERTISE: "broker2:9092,127.0.0.1:${BROKER2_KAFKA_PORT:-9093}"
       AKLIGHT_PUBLIC_URL: "http://localhost:${BROKER2_HTTP_PORT:-7071}"
     ports:
       - "127.0.0.1:${BROKER2_PORT:-7001}:7000"
       - "127.0.0.1:${BROKER2_HTTP_PORT:-7071}:7070"
+      - "127.0.0.1:${BROKER2_KAFKA_PORT:-9093}:19092"
+      - "127.0.0.1:${BROKER2_MQTT_PORT:-1884}:1883"
     volumes: ["broker2-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   broker3:
@@ -147,10 +158,13 @@ services:
       <<: *broker-environment
       AKLIGHT_NODE_ID: 3
       AKLIGHT_ADVERTISE: broker3
+      AKLIGHT_KAFKA_ADVERTISE: "broker3:9092,127.0.0.1:${BROKER3_KAFKA_PORT:-9094}"
       AKLIGHT_PUBLIC_URL: "http://localhost:${BROKER3_HTTP_PORT:-7072}"
     ports:
       - "127.0.0.1:${BROKER3_PORT:-7002}:7000"
       - "127.0.0.1:${BROKER3_HTTP_PORT:-7072}:7070"
+      - "127.0.0.1:${BROKER3_KAFKA_PORT:-9094}:19092"
+      - "127.0.0.1:${BROKER3_MQTT_PORT:-1885}:1883"
     volumes: ["broker3-data:/app/data", "cluster-secret:/app/secret:ro"]
 
   producer1:

@@ -140,6 +140,9 @@ class Deployment:
         for name, broker in zip(BROKERS, self.brokers):
             self.env[f"{name.upper()}_PORT"] = str(broker.port)
             self.env[f"{name.upper()}_HTTP_PORT"] = str(broker.http_port)
+        for n, name in enumerate(BROKERS):
+            self.env[f"{name.upper()}_KAFKA_PORT"] = str(free_port(9092 + n))
+            self.env[f"{name.upper()}_MQTT_PORT"] = str(free_port(1883 + n))
 
     def build(self):
         """Builds the images without optimization, or from the programs in the folder that PREBUILT_PROGRAMS names."""

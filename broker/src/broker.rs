@@ -20,10 +20,11 @@ use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
 use aklight_store::events::Events;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
-    Addresses, Door, Ending, Environment, Faults, Node, NodeError, Opened, StoreConfig, Telemetry,
-    data_dir, history,
+    Addresses, Door, Ending, Environment, Faults, Node, NodeError, Opened, Store, StoreConfig,
+    Telemetry, data_dir, history,
 };
 use futures_util::FutureExt as _;
+use futures_util::future::join;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,13 +33,16 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{BrokerArgs, BrokerConfig};
+use crate::config::{BrokerArgs, BrokerConfig, Limits, host_of};
+use crate::doors::framed::Port;
+use crate::doors::kafka::{self, KafkaDoor};
 use crate::doors::line::{self, LineDoor};
+use crate::doors::mqtt::{self, MqttDoor};
 use crate::doors::{http, peer};
 use crate::memory;
 use crate::opening::{Opening, OpeningError, page_url};
 use crate::runtime;
-use crate::tls::{CertificateError, Keeper};
+use crate::tls::{Acceptor, CertificateError, Keeper};
 
 /// The number of file descriptors reserved for the logs' small files, listeners, connections to other
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
@@ -105,9 +109,14 @@ impl Broker {
         let http_listener = listen("--listen-http", config.listen_http)?;
         let peer_listener =
             config.listen_peer.map(|address| listen("--listen-peer", address)).transpose()?;
+        let guests = Guests::listen(&config)?;
         let (address, http_address) = (bound(&listener), bound(&http_listener));
         let advertised = advertise(config.advertise.as_deref(), address);
-        let addresses = Addresses { http: beside(&advertised, http_address), client: advertised };
+        let addresses = Addresses {
+            http: beside(&advertised, http_address),
+            client: advertised,
+            kafka: guests.advertised.clone(),
+        };
         let events = telemetry.events.clone();
         let opening = Opening::decide(&config, &addresses.client, clock.clone())?;
         let keeper = Keeper::new(opening.sources.clone(), opening.gate.clone(), clock.clone())?;
@@ -161,14 +170,16 @@ impl Broker {
         drop(turning_away);
         let partitions = node.store().partitions();
         let others = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
-        let connections_max = allow_files(limits.connections_max, others, &events);
-        http_door.allow_messaging(spare_files(connections_max as u64 + others));
+        let connections_max = allow_files(limits.connections_max, guests.doors(), others, &events);
+        http_door.allow_messaging(spare_files((connections_max * guests.doors()) as u64 + others));
+        let limits = Limits { connections_max, ..limits };
         // This cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
         let door = LineDoor::new(node.store().clone(), limits, clock.clone());
-        let serving =
-            tokio::spawn(line::serve(listener, acceptor, door, connections_max, clock.clone()));
+        let guests = guests.serve(node.store(), limits, &acceptor, &clock);
+        let lines = line::serve(listener, acceptor, door, limits.connections_max, clock.clone());
+        let serving = tokio::spawn(join(lines, guests).map(drop));
         events.info(
             "start",
             format!(
@@ -203,6 +214,68 @@ impl Broker {
             end("other brokers", peers).await;
         }
         events.info("stop", "the broker has stopped, and all data is on disk");
+    }
+}
+
+/// The listeners for the clients of Kafka and MQTT.
+struct Guests {
+    kafka: Vec<TcpListener>,
+    /// The address that clients are told for each listener of `kafka`.
+    advertised: Vec<String>,
+    mqtt: Vec<TcpListener>,
+    keep_alive_max: u16,
+}
+
+impl Guests {
+    fn listen(config: &BrokerConfig) -> Result<Self, StartError> {
+        let all = |flag, addresses: &[SocketAddr]| {
+            addresses.iter().map(|address| listen(flag, *address)).collect::<Result<Vec<_>, _>>()
+        };
+        let kafka = all("--kafka-listen", &config.doors.kafka)?;
+        let mut advertised = config.doors.kafka_advertise.clone();
+        if advertised.is_empty() {
+            // The host of --advertise would not lead to a listener on loopback.
+            let address = |bound: SocketAddr| match config.advertise.as_deref().map(host_of) {
+                Some(host) if !bound.ip().is_loopback() => format!("{host}:{}", bound.port()),
+                _ => advertise(None, bound),
+            };
+            advertised = kafka.iter().map(bound).map(address).collect();
+        }
+        let mqtt = all("--mqtt-listen", &config.doors.mqtt)?;
+        Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.doors.mqtt_keep_alive_max })
+    }
+
+    /// Returns the number of doors that `--max-connections` applies to, with that of the line protocol.
+    fn doors(&self) -> usize {
+        1 + usize::from(!self.kafka.is_empty()) + usize::from(!self.mqtt.is_empty())
+    }
+
+    /// Returns the future that serves both doors until the broker stops.
+    fn serve(
+        self,
+        store: &Arc<Store>,
+        limits: Limits,
+        acceptor: &Acceptor,
+        clock: &SharedClock,
+    ) -> impl Future<Output = ()> + use<> {
+        let Self { kafka, advertised, mqtt, keep_alive_max } = self;
+        for (listener, told) in kafka.iter().zip(&advertised) {
+            let text =
+                format!("Kafka clients connect to {}, and are told to use {told}", bound(listener));
+            store.events().info("start", text);
+        }
+        for listener in &mqtt {
+            store.events().info("start", format!("MQTT clients connect to {}", bound(listener)));
+        }
+        let port = |listeners| Port {
+            listeners,
+            acceptor: acceptor.clone(),
+            connections_max: limits.connections_max,
+            clock: clock.clone(),
+        };
+        let kafka = kafka::serve(port(kafka), KafkaDoor::new(store.clone(), limits, advertised));
+        let mqtt = mqtt::serve(port(mqtt), MqttDoor::new(store.clone(), limits, keep_alive_max));
+        join(kafka, mqtt).map(drop)
     }
 }
 
@@ -350,9 +423,9 @@ fn spare_files(needed: u64) -> usize {
 }
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
-/// connections that the system allows.
-fn allow_files(connections: usize, others: u64, events: &Events) -> usize {
-    let wanted = connections as u64 + others;
+/// connections that the system allows for each of the `doors`.
+fn allow_files(connections: usize, doors: usize, others: u64, events: &Events) -> usize {
+    let wanted = (connections * doors) as u64 + others;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return connections };
     if soft >= wanted {
         return connections;
@@ -364,10 +437,11 @@ fn allow_files(connections: usize, others: u64, events: &Events) -> usize {
     }
     // `others` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
     // most half of the limit on open files is reserved for it.
-    let allowed = usize::try_from(soft - others.min(soft / 2)).unwrap_or(1).max(1);
+    let allowed =
+        usize::try_from(soft - others.min(soft / 2)).map_or(1, |files| files / doors).max(1);
     events.warn(
         "limits",
-        format!("the system allows {soft} open files, so this broker accepts at most {allowed} connections instead of {connections}: raise `ulimit -n`"),
+        format!("the system allows {soft} open files, so this broker accepts at most {allowed} connections for each protocol instead of {connections}: raise `ulimit -n`"),
     );
     allowed
 }

@@ -1,9 +1,10 @@
 //! The broker's settings, both as the user typed them and in validated form. Validation reports all mistakes
 //! at once.
 
+mod doors;
 mod security;
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
 use clap::{Args, ValueEnum};
 
+use doors::address;
+pub use doors::{DoorArgs, DoorConfig};
 pub(crate) use security::host_of;
 pub use security::{SecurityArgs, TlsMode};
 
@@ -151,7 +154,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_MAX_LINE", default_value_t = LINE_BYTES_MAX, value_name = "BYTES")]
     pub max_line: usize,
 
-    /// Maximum number of connections; further clients are told to try again
+    /// Maximum number of connections, for each of the line protocol, Kafka and MQTT; further clients are told to try again
     #[arg(long, env = "AKLIGHT_MAX_CONNECTIONS", default_value_t = 4096, value_name = "N")]
     pub max_connections: usize,
 
@@ -162,6 +165,10 @@ pub struct BrokerArgs {
     /// Seconds without progress after which a client that does not read is disconnected
     #[arg(long, env = "AKLIGHT_SLOW_CLIENT_SECONDS", default_value_t = 30, value_name = "SECONDS")]
     pub slow_client_seconds: u64,
+
+    /// Kafka and MQTT.
+    #[command(flatten)]
+    pub doors: DoorArgs,
 
     /// The secret, logins and TLS.
     #[command(flatten)]
@@ -185,6 +192,8 @@ pub struct BrokerConfig {
     pub allow_faults: bool,
     /// The `host` or `host:port` that clients are told to connect to.
     pub advertise: Option<String>,
+    /// The doors for Kafka and MQTT.
+    pub doors: DoorConfig,
     /// The limits for clients.
     pub limits: Limits,
     /// The secret, logins and TLS.
@@ -300,9 +309,10 @@ impl BrokerArgs {
                 derived
             }
         };
+        let doors = self.doors.resolve(&mut wrong);
         match (listen, listen_http) {
             (Some(listen), Some(listen_http)) if wrong.is_empty() => {
-                Ok(BrokerConfig { listen_peer, ..self.resolved(listen, listen_http, peers) })
+                Ok(BrokerConfig { listen_peer, doors, ..self.resolved(listen, listen_http, peers) })
             }
             _ => Err(ConfigErrors(wrong)),
         }
@@ -356,6 +366,7 @@ impl BrokerArgs {
             },
             security: self.security.clone(),
             listen_peer: None,
+            doors: DoorConfig::default(),
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
             limits: Limits {
@@ -480,20 +491,6 @@ fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
     }
     peers.sort_by_key(|peer| peer.id);
     Ok(peers)
-}
-
-fn address(flag: &str, text: &str, wrong: &mut Vec<String>) -> Option<SocketAddr> {
-    match text.to_socket_addrs().map(|mut found| found.next()) {
-        Ok(Some(address)) => Some(address),
-        Ok(None) => {
-            wrong.push(format!("{flag} {text}: the name has no address"));
-            None
-        }
-        Err(error) => {
-            wrong.push(format!("{flag} {text}: {error}; write HOST:PORT, as in 127.0.0.1:7000"));
-            None
-        }
-    }
 }
 
 #[cfg(test)]

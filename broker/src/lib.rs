@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! doors/line   the line protocol over TCP    ┐
-//! doors/http   HTTP and the web page         ├─▶ store
+//! doors/http   HTTP and the web page         │
+//! doors/kafka  Kafka's protocol              ├─▶ store
+//! doors/mqtt   MQTT                          │
 //! doors/peer   gRPC between brokers          ┘
-//! tls          encrypts all three
+//! tls          encrypts all of them
 //! opening      decides whether clients must log in
 //! broker       starts and stops everything, in order
 //! ```

@@ -3,7 +3,7 @@
 //! | the broker | is |
 //! |---|---|
 //! | has `--insecure` | open, and says so at every start |
-//! | listens on loopback only, on all three ports | open, unless it has `--closed` |
+//! | listens on loopback only, on all its ports | open, unless it has `--closed` |
 //! | is reachable from other machines | closed |
 //!
 //! A closed broker needs a secret. A broker that runs alone creates it. One of several refuses to start without it,
@@ -141,7 +141,8 @@ impl Opening {
 }
 
 fn listening(config: &BrokerConfig) -> impl Iterator<Item = SocketAddr> {
-    [config.listen, config.listen_http].into_iter().chain(config.listen_peer)
+    let doors = config.doors.kafka.iter().chain(&config.doors.mqtt);
+    [config.listen, config.listen_http].into_iter().chain(config.listen_peer).chain(doors.copied())
 }
 
 /// Returns the host names and addresses under which clients may reach this broker.
@@ -149,7 +150,9 @@ fn hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
     let machine = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let addresses = listening(config).map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
     let named = ["localhost", "127.0.0.1", "::1", host_of(advertised)].into_iter();
-    let named = named.chain(config.http.hosts.iter().map(|host| host_of(host)));
+    let named = named.chain(
+        config.http.hosts.iter().chain(&config.doors.kafka_advertise).map(|host| host_of(host)),
+    );
     let named = named.map(str::to_owned);
     let mut hosts: Vec<_> =
         named.chain(machine).chain(addresses.map(|ip| ip.to_string())).collect();

@@ -217,6 +217,6 @@ fn compose_publishes_ports_to_this_machine_only() {
         .lines()
         .filter(|line| line.trim().starts_with("- \"") && line.contains("_PORT:-"))
         .collect();
-    assert_eq!(published.len(), 6, "{published:#?}");
+    assert_eq!(published.len(), 12, "{published:#?}");
     assert!(published.iter().all(|line| line.contains("\"127.0.0.1:")), "{published:#?}");
 }

@@ -166,6 +166,9 @@ fn time_is_passed_in() {
                 "store/src/control/",
                 "how long brokers have been back, and answers are waited for",
             ),
+            door("broker/src/doors/framed/", "how long a client may take to send and to read"),
+            door("broker/src/doors/kafka/", "how long a fetch waits, and members are silent"),
+            door("broker/src/doors/mqtt/connection.rs", "how long a client is silent"),
             door("jobs/src/server/lease.rs", "how long a lease has not changed"),
             door("sim/src/", "the clock that a simulation controls"),
             door("bench/src/clock.rs", "real time is what the bench measures"),
@@ -291,7 +294,8 @@ fn rooms_import_one_way() {
         "access" | "node" => Some(8),
         _ => None,
     };
-    let of_doors = |room: &str| matches!(room, "http" | "line" | "peer").then_some(0);
+    let of_doors =
+        |room: &str| matches!(room, "http" | "kafka" | "line" | "mqtt" | "peer").then_some(0);
     let mut breaches = Vec::new();
     for source in sources() {
         let (inside, parent, height): (_, _, &Height) =

@@ -65,6 +65,11 @@ impl Partitioner {
         self.route_key(key)
     }
 
+    /// Returns the partition for records that must keep their order within a topic, and have no key.
+    pub fn route_topic(&self, topic: &str) -> PartitionId {
+        PartitionId(djb2(topic.as_bytes()) % self.partitions)
+    }
+
     /// Returns the number of known keys in each partition. It helps to explain why one partition is fuller than the
     /// others.
     pub fn keys_per_partition(&self) -> Vec<usize> {

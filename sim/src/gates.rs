@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use aklight_broker::doors::framed::Link;
+use aklight_broker::doors::kafka::{self, KafkaDoor};
 use aklight_broker::doors::line::{self, LineDoor};
+use aklight_broker::doors::mqtt::{self, MqttDoor};
 use aklight_broker::places::Place;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
@@ -21,17 +24,39 @@ pub struct Gates {
     inner: Arc<Mutex<BTreeMap<u64, Gate>>>,
 }
 
+/// The doors of a broker.
+#[derive(Clone)]
+pub struct Doors {
+    /// The door of the line protocol.
+    pub line: Arc<LineDoor>,
+    /// The door for Kafka clients.
+    pub kafka: Arc<KafkaDoor>,
+    /// The door for MQTT clients.
+    pub mqtt: Arc<MqttDoor>,
+}
+
+/// The protocol that a client speaks.
+#[derive(Debug, Clone, Copy)]
+pub enum Protocol {
+    /// The line protocol.
+    Line,
+    /// Kafka's protocol.
+    Kafka,
+    /// MQTT.
+    Mqtt,
+}
+
 struct Gate {
     life: u32,
     runtime: Handle,
-    door: Arc<LineDoor>,
+    doors: Doors,
     connections: Vec<Cut>,
 }
 
 impl Gates {
     /// Lets clients connect to a broker.
-    pub fn open(&self, broker: u64, life: u32, runtime: Handle, door: Arc<LineDoor>) {
-        let gate = Gate { life, runtime, door, connections: Vec::new() };
+    pub fn open(&self, broker: u64, life: u32, runtime: Handle, doors: Doors) {
+        let gate = Gate { life, runtime, doors, connections: Vec::new() };
         self.inner.lock().insert(broker, gate);
     }
 
@@ -49,17 +74,24 @@ impl Gates {
 
     /// Connects to a broker. Returns the connection, and how many times the broker has been started so far.
     #[must_use]
-    pub fn connect(&self, broker: u64) -> Option<(DuplexStream, u32)> {
+    pub fn connect(&self, broker: u64, protocol: Protocol) -> Option<(DuplexStream, u32)> {
         let mut inner = self.inner.lock();
         let gate = inner.get_mut(&broker)?;
         let (here, there) = tokio::io::duplex(SOCKET_BYTES);
         let (wire, cut) = Wire::new(there);
         let (reading, writing) = tokio::io::split(wire);
-        let door = gate.door.clone();
+        let doors = gate.doors.clone();
         gate.runtime.spawn(async move {
             // The result of `converse` below is ignored, because a client may disconnect at any time.
             let place = Arc::new(Place::alone());
-            let _ = line::converse(Box::new(reading), Box::new(writing), door, place).await;
+            let link = Link { reading: Box::new(reading), writing: Box::new(writing), place };
+            let _ = match protocol {
+                Protocol::Line => {
+                    line::converse(link.reading, link.writing, doors.line, link.place).await
+                }
+                Protocol::Kafka => Box::pin(kafka::converse(link, doors.kafka, 0)).await,
+                Protocol::Mqtt => Box::pin(mqtt::converse(link, doors.mqtt)).await,
+            };
         });
         gate.connections.retain(Cut::is_used);
         gate.connections.push(cut);

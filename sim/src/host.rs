@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use aklight_auth::{Attempt, Credential, Gate, GateConfig};
 use aklight_broker::config::Limits;
+use aklight_broker::doors::kafka::KafkaDoor;
 use aklight_broker::doors::line::LineDoor;
+use aklight_broker::doors::mqtt::MqttDoor;
 use aklight_common::BrokerId;
 use aklight_common::clock::SharedClock;
 use aklight_log::disk::MemoryDisk;
@@ -29,7 +31,7 @@ use tokio::time::{Duration, Instant};
 use crate::clock::SimClock;
 use crate::dice::Dice;
 use crate::disk::{Pace, SimDisk};
-use crate::gates::Gates;
+use crate::gates::{Doors, Gates};
 use crate::network::Net;
 use crate::plants::Plants;
 use crate::trace::Trace;
@@ -146,6 +148,10 @@ pub fn peer(id: u64) -> Peer {
     Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
 }
 
+fn kafka_addresses(id: u64) -> Vec<String> {
+    vec![format!("broker{id}:9092")]
+}
+
 /// How a machine goes down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Down {
@@ -229,6 +235,7 @@ impl Host {
         let addresses = Addresses {
             client: format!("broker{}:7000", self.id),
             http: format!("broker{}:7070", self.id),
+            kafka: kafka_addresses(self.id),
         };
         let config = self.config();
         let node = Arc::new(Mutex::new(Outcome::Starting));
@@ -293,8 +300,12 @@ impl Host {
                 self.has_old_notes = false;
                 self.site.trace.note("serves", &[self.id]);
                 let runtime = running.runtime.handle().clone();
-                let door = LineDoor::new(node.store().clone(), LIMITS, self.clock.clone());
-                self.site.gates.open(self.id, running.life, runtime, door);
+                let doors = Doors {
+                    line: LineDoor::new(node.store().clone(), LIMITS, self.clock.clone()),
+                    kafka: KafkaDoor::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
+                    mqtt: MqttDoor::new(node.store().clone(), LIMITS, 0),
+                };
+                self.site.gates.open(self.id, running.life, runtime, doors);
             }
             Outcome::Serving(node) if node.store().ending().borrow().is_some() => {
                 let ending = *node.store().ending().borrow();

@@ -60,6 +60,10 @@ struct Args {
     #[arg(long)]
     queues: bool,
 
+    /// Add clients of Kafka and MQTT
+    #[arg(long, conflicts_with = "queues")]
+    doors: bool,
+
     /// With --seed: print all events of the run
     #[arg(long)]
     trace: bool,
@@ -83,8 +87,8 @@ struct Args {
 
 impl Args {
     const fn variant(&self) -> Variant {
-        let Self { plant, syncs_later, alone, queues, .. } = *self;
-        Variant { plant, syncs_later, alone, queues }
+        let Self { plant, syncs_later, alone, queues, doors, .. } = *self;
+        Variant { plant, syncs_later, alone, queues, doors }
     }
 }
 

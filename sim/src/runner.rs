@@ -131,12 +131,16 @@ pub fn run(batch: &Batch) -> Summary {
 }
 
 /// Returns the command-line arguments that make this program run a single seed.
-fn command(seed: u64, Variant { plant, syncs_later, alone, queues }: Variant) -> Vec<String> {
+fn command(
+    seed: u64,
+    Variant { plant, syncs_later, alone, queues, doors }: Variant,
+) -> Vec<String> {
     let mut words = vec!["--seed".to_owned(), seed.to_string()];
     words.extend(plant.into_iter().flat_map(|plant| ["--plant".to_owned(), plant.to_string()]));
     words.extend(syncs_later.then(|| "--syncs-later".to_owned()));
     words.extend(alone.then(|| "--alone".to_owned()));
     words.extend(queues.then(|| "--queues".to_owned()));
+    words.extend(doors.then(|| "--doors".to_owned()));
     words
 }
 

@@ -63,6 +63,8 @@ pub struct Variant {
     pub alone: bool,
     /// Whether senders and workers use queues beside the other clients, and retention deletes records.
     pub queues: bool,
+    /// Whether clients of Kafka and MQTT run beside the others.
+    pub doors: bool,
 }
 
 /// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
@@ -101,6 +103,7 @@ struct World {
     teller: Teller,
     dice: Dice,
     has_queues: bool,
+    has_doors: bool,
     led: std::collections::BTreeSet<(u32, u64)>,
 }
 
@@ -134,6 +137,7 @@ pub fn run(seed: u64, variant: Variant, told: bool) -> std::io::Result<Report> {
         clients_began,
         dice,
         has_queues,
+        has_doors: variant.doors,
         led: std::collections::BTreeSet::new(),
     };
     world.live(brokers)
@@ -159,6 +163,12 @@ impl World {
         let progress = Arc::new(Progress::default());
         if self.has_queues && !self.start_queues(&stage, &progress)? {
             return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
+        }
+        // The format level cannot rise while a broker is missing, and a fault may add a broker that never starts.
+        while self.has_doors && self.ask(async |access| access.allow_states().await)?.is_none() {
+            if self.now_us() > FORM_US_MAX {
+                return Ok(self.report(vec!["the format level did not rise in time".to_owned()]));
+            }
         }
         self.start_clients(&stage, &progress);
         let until_us = self.now_us() + self.dice.between(8_000_000, 30_000_000);
@@ -197,6 +207,7 @@ impl World {
                 untidy.unwrap_or_else(|| audit.lock().clone())
             ));
         }
+        extra.append(&mut progress.complaints.lock());
         Ok(self.report(extra))
     }
 
@@ -262,8 +273,17 @@ impl World {
 
     fn start_clients(&self, stage: &watch::Sender<Stage>, progress: &Arc<Progress>) {
         let kit = |name: String| self.kit(&name, stage, progress);
-        // A run with queues needs other clients only to put records between its messages. More would double its time.
-        let (producers, consumers, readers) = if self.has_queues { (1, 1, 1) } else { (4, 4, 2) };
+        // A run with queues or doors needs other clients only to put records between its own. More would slow it.
+        let (producers, consumers, readers) =
+            if self.has_queues || self.has_doors { (1, 1, 1) } else { (4, 4, 2) };
+        if self.has_doors {
+            progress.producing.fetch_add(3, Ordering::Relaxed);
+            for partition in 0..2 {
+                self.clients
+                    .spawn(client::kafka::run(partition, kit(format!("kafka {partition}"))));
+            }
+            self.clients.spawn(client::mqtt::run(kit("mqtt".to_owned())));
+        }
         for number in 0..producers {
             progress.producing.fetch_add(1, Ordering::Relaxed);
             let producer = Producer { number, once: number % 2 == 0 };

@@ -39,7 +39,10 @@ mod store;
 mod telemetry;
 mod writer;
 
-pub use access::{Access, Consumer, ConsumerView, Message, Queue, Spans, Start};
+pub use access::{
+    Access, Consumer, ConsumerView, Extent, Holding, Message, Queue, Saved, Spans, Start,
+    StateWatch,
+};
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{
@@ -49,8 +52,11 @@ pub use costly::Costly;
 pub use error::{Gap, StoreError};
 pub use node::{Addresses, Environment, Node, NodeError, OpenLog};
 pub use partition::desk::Wanted;
+pub use partition::retained::RETAIN;
+pub use partition::sequences::GAPLESS;
 pub use partition::{Outcome, Placed};
 pub use queues::{Task, Tasks};
+pub use sessions::{ClientState, Holder, Will};
 pub use store::{Ending, PERMIT_BYTES, Store, permits};
 pub use telemetry::Telemetry;
 pub use writer::{Ticket, Writer};

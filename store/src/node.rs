@@ -83,12 +83,14 @@ pub struct Environment {
 }
 
 /// The addresses that this broker announces to others.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Addresses {
     /// The address for the line protocol.
     pub client: String,
     /// The address for HTTP.
     pub http: String,
+    /// The addresses for Kafka clients, one for each listener.
+    pub kafka: Vec<String>,
 }
 
 /// A running broker that can serve clients.
@@ -168,6 +170,7 @@ impl Node {
         foundation.let_in(&store);
         tokio::spawn(control::keep(store.clone(), data_dir.clone(), own));
         tokio::spawn(control::expire_consumers(store.clone()));
+        tokio::spawn(control::keep_states(store.clone()));
         tokio::spawn(control::keep_audit(store.clone()));
         control::keep_queues(&store);
         let compressing = foundation.look_after_logs(&store, stats);
@@ -246,6 +249,7 @@ impl Foundation<'_> {
             peer: own_address(&config.peers, config.broker),
             client: addresses.client.clone(),
             http: addresses.http.clone(),
+            kafka: addresses.kafka.clone(),
         };
         let count = self.unless_let_go(self.partitions_count(&sessions, &own, kept)).await?;
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.

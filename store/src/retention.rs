@@ -12,17 +12,19 @@
 //! Before the broker deletes records for lack of space, it compresses segments and gives a warning.
 //!
 //! Unfinished messages of queues are never deleted. The leader writes them again at the end of the log before a broker
-//! deletes the segment that holds them.
+//! deletes the segment that holds them. Retained records are copied there too (`copies`).
 //!
 //! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
 //! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
 //! steps leaves a segment whose records are no longer counted, and the next round of retention deletes it.
 
+mod copies;
+
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::RaftIndex;
+use aklight_common::{Offset, RaftIndex};
 use aklight_log::{Retention, TopicCounts};
 use tokio_util::sync::CancellationToken;
 
@@ -116,7 +118,7 @@ impl Keeper {
     }
 
     async fn keep(&self, partition: &Partition, retention: &Retention) {
-        if let Err(error) = apply(partition, retention, &self.events).await {
+        if let Err(error) = apply(&self.partitions, partition, retention, &self.events).await {
             let text = format!("cannot delete old records of partition {}: {error}", partition.id);
             self.events.warn("retention", text);
         }
@@ -233,6 +235,7 @@ impl Shortage {
 }
 
 async fn apply(
+    partitions: &Partitions,
     partition: &Partition,
     retention: &Retention,
     events: &Events,
@@ -245,7 +248,11 @@ async fn apply(
     if partition.group.applied().is_none_or(|applied| applied < upto) {
         return Ok(());
     }
-    if !clear_of_messages(partition, upto).await? {
+    let below = partition.log.offset_of(upto.next()).unwrap_or_else(|| partition.end());
+    let uncopied = |error| io::Error::other(format!("they hold retained records: {error}"));
+    if !clear_of_messages(partition, below).await?
+        || !copies::carry(partitions, partition, below).await.map_err(uncopied)?
+    {
         return Ok(());
     }
     let mut dropped = counts(partition, upto)?;
@@ -256,16 +263,15 @@ async fn apply(
             dropped.entry(topic).and_modify(|count| *count = count.saturating_sub(records));
         }
     }
-    partition.topics.subtract(&dropped, upto);
+    partition.topics.subtract(&dropped, partition.start(), upto);
     partition.group.purge(upto).await?;
     let start = partition.start();
     events.info("retention", format!("partition {} now starts at offset {start}", partition.id));
     Ok(())
 }
 
-/// Has the unfinished messages in the entries up to `upto` carried forward. Returns whether none is left there.
-async fn clear_of_messages(partition: &Partition, upto: RaftIndex) -> std::io::Result<bool> {
-    let below = partition.log.offset_of(upto.next()).unwrap_or_else(|| partition.end());
+/// Has the unfinished messages before the offset `below` carried forward. Returns whether none is left there.
+async fn clear_of_messages(partition: &Partition, below: Offset) -> std::io::Result<bool> {
     let is_clear = || partition.desk.table().iter().all(|q| q.before(below.0, 1).is_empty());
     if is_clear() {
         return Ok(true);

@@ -17,6 +17,8 @@ pub struct Stats {
     pub commands_refused: Counter,
     /// Connections open now.
     pub connections: Gauge,
+    /// The saved sessions and groups of MQTT and Kafka clients, in the whole cluster.
+    pub client_states: Gauge,
     /// Connections refused because the maximum number of connections was reached.
     pub connections_refused: Counter,
     /// Clients disconnected because they did not read the data that was sent to them.
@@ -71,6 +73,11 @@ impl Stats {
             "records_disk_limit_bytes",
             "Bytes that all partitions may take before the oldest records are deleted; 0 without a limit",
             self.disk_bytes_max.clone(),
+        );
+        registry.register(
+            "client_states",
+            "Sessions and groups of MQTT and Kafka clients that the cluster keeps",
+            self.client_states.clone(),
         );
         registry.register("connections", "Connections open now", self.connections.clone());
     }

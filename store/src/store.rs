@@ -1,10 +1,12 @@
 //! The store: all parts of a running broker except its protocol servers. These servers use the store through
 //! [`Access`](crate::Access), on behalf of a client. The public items of this file are for the broker's main program.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use aklight_auth::Gate;
 use aklight_common::BrokerId;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +37,8 @@ pub struct Store {
     /// The places for workers that wait for messages at another broker.
     pub(crate) far_waits: Semaphore,
     pub(crate) watches: Arc<Watches>,
+    /// The tokens of this broker's connections that may hold a saved state.
+    pub(crate) holders: Mutex<HashSet<u64>>,
     pub(crate) costly: Costly,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.

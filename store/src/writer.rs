@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::StoreError;
+use crate::partition::retained::COPIES;
 use crate::partition::topics::Topics;
 use crate::partition::{Outcome, PRODUCE_WAIT, Parcel, Placed, ProduceError};
 use crate::sessions::{LEVEL_HEADERS, LEVEL_QUEUES};
@@ -123,10 +124,10 @@ impl Writer {
     ) -> Result<Offset, StoreError> {
         check_topic(record.topic.as_bytes())
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
-        match partition.filter(|_| !record.topic.starts_with(TOPIC_PREFIX)) {
-            Some(partition) => self.add_to(partition, &record)?,
-            None => drop(self.add(&record)?),
-        }
+        match partition {
+            Some(partition) => self.add_in(partition, &record)?,
+            None => self.add(&record)?,
+        };
         let unknown = || StoreError::Unknown("the partition gave the record no offset".to_owned());
         let ticket = self.hand_in().await.pop().ok_or_else(unknown)?;
         match ticket.settled().await?.of(0) {
@@ -159,6 +160,32 @@ impl Writer {
         };
         self.add_to(partition, record)?;
         Ok(partition)
+    }
+
+    /// Adds a record to the partition that the caller has chosen, and returns that partition. A message for a queue
+    /// goes to the queue's partition instead.
+    ///
+    /// # Errors
+    /// As [`Self::add`], and when there is no such partition.
+    pub fn add_in(
+        &mut self,
+        partition: PartitionId,
+        record: &Record<'_>,
+    ) -> Result<PartitionId, StoreError> {
+        if record.topic.starts_with(TOPIC_PREFIX) {
+            return self.add_message(record);
+        }
+        self.store.partitions.find(partition)?;
+        self.add_to(partition, record).map(|()| partition)
+    }
+
+    /// Adds a record to the partition that its topic selects, so that the topic's records keep their order. A retained
+    /// record must be added in this way. Returns the partition.
+    ///
+    /// # Errors
+    /// As [`Self::add`].
+    pub fn add_by_topic(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        self.add_in(self.store.partitions.partitioner.route_topic(record.topic), record)
     }
 
     /// Adds a message for a queue. This broker's copy decides whether the queue is full, so a queue can exceed its limit
@@ -257,7 +284,7 @@ impl Writer {
             self.rights = caller.rights()?;
         }
         // The checks that explain and record a refusal are slow, so they run only if the quick ones fail.
-        if !self.rights.may_write(record.topic.as_bytes()) || record.topic == AUDIT_TOPIC {
+        if !self.rights.may_write(record.topic.as_bytes()) || is_reserved(record.topic) {
             check_topic_of(caller, record.topic)?;
         }
         match record.once {
@@ -311,12 +338,16 @@ impl Writer {
     }
 }
 
+fn is_reserved(topic: &str) -> bool {
+    topic == AUDIT_TOPIC || topic == COPIES
+}
+
 /// Checks that a caller may store records in a topic.
 #[cold]
 pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
     let action = format!("write {topic}");
-    if topic == AUDIT_TOPIC {
-        let denial = Denial::Forbidden(format!("only brokers write to {AUDIT_TOPIC}"));
+    if is_reserved(topic) {
+        let denial = Denial::Forbidden(format!("only brokers write to {topic}"));
         return Err(caller.refuse(&action, denial).into());
     }
     // A worker reports its state below the name of its queue.

@@ -1,9 +1,9 @@
 //! Which brokers `up` runs, with their numbers, ports and folders.
 //!
 //! ```text
-//!            port for clients  for HTTP  for other brokers  folder
-//!  broker1               7000      7070               7090  DIR/data/broker1
-//!  broker2               7001      7071               7091  DIR/data/broker2
+//!            port for clients  for HTTP  for other brokers  for Kafka  for MQTT  folder
+//!  broker1               7000      7070               7090       9092      1883  DIR/data/broker1
+//!  broker2               7001      7071               7091       9093      1884  DIR/data/broker2
 //! ```
 //!
 //! The first version of `up` ran only one broker, with the folder `DIR/data`. Such a folder can still be used.
@@ -28,6 +28,9 @@ const BROKERS_DEFAULT: usize = 3;
 /// The maximum number of brokers. Five tolerate the loss of two, and nobody needs more on one machine.
 const BROKERS_MAX: usize = 5;
 
+/// The client port of the first broker, unless the user chooses another one.
+pub const PORT_DEFAULT: u16 = 7000;
+
 /// The highest allowed client port of the first broker. It leaves room for all other ports, which have higher numbers.
 pub const PORT_MAX: u16 = u16::MAX - PEER_ABOVE - (BROKERS_MAX as u16 - 1);
 
@@ -40,6 +43,8 @@ pub struct Layout {
     pub remark: Option<String>,
     /// The address of the page as people type it, if the user has named one.
     pub public_url: Option<String>,
+    /// For Kafka and MQTT: where their clients connect, or why they cannot.
+    pub doors: Vec<String>,
 }
 
 /// The addresses and the folder of one broker.
@@ -52,6 +57,8 @@ pub struct Broker {
     http: SocketAddr,
     peer: SocketAddr,
     data: PathBuf,
+    /// The flags that open the doors for Kafka and MQTT.
+    doors: Vec<String>,
 }
 
 /// Parses the number of brokers that the user chose, which must be 1, 3 or 5.
@@ -79,7 +86,12 @@ impl Layout {
                     data.display()
                 )
             });
-            return Ok(Self { brokers: vec![place(1, data)], remark, public_url: None });
+            return Ok(Self {
+                brokers: vec![place(1, data)],
+                remark,
+                public_url: None,
+                doors: Vec::new(),
+            });
         }
         let folder = |id: usize| data.join(format!("broker{id}"));
         let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
@@ -95,15 +107,16 @@ impl Layout {
             None => wanted.unwrap_or(BROKERS_DEFAULT),
         };
         let brokers = (1..=count).map(|id| place(id, folder(id))).collect();
-        Ok(Self { brokers, remark: None, public_url: None })
+        Ok(Self { brokers, remark: None, public_url: None, doors: Vec::new() })
     }
 
     /// Returns the layout of `aklight serve`, which has one broker.
     pub fn alone(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
         Self {
-            brokers: vec![Broker { id: 1, line, http, peer: line, data }],
+            brokers: vec![Broker { id: 1, line, http, peer: line, data, doors: Vec::new() }],
             remark: None,
             public_url: None,
+            doors: Vec::new(),
         }
     }
 
@@ -130,6 +143,29 @@ impl Layout {
         Ok(())
     }
 
+    /// Lets the brokers serve another protocol, on ports from `first` on. If one of them is taken, no broker does,
+    /// because many machines already run such a server.
+    pub fn open_door(&mut self, protocol: &str, first: Option<u16>) {
+        let Some(first) = first else { return };
+        let flag = protocol.to_lowercase();
+        let addresses = (first..).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let addresses: Vec<_> = addresses.take(self.brokers.len()).collect();
+        if let Some(taken) = addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
+            let port = taken.port();
+            self.doors.push(format!(
+                "{protocol} is not served, because port {port} is taken: see --{flag}-port"
+            ));
+            return;
+        }
+        for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
+            broker.doors.push(format!("--{flag}-listen={address}"));
+        }
+        self.doors.push(format!(
+            "{protocol} clients: {}",
+            join(addresses.iter().map(ToString::to_string))
+        ));
+    }
+
     /// Returns the addresses of all brokers for clients, in the format of `--brokers`.
     pub fn for_clients(&self) -> String {
         join(self.brokers.iter().map(|broker| broker.line.to_string()))
@@ -150,6 +186,7 @@ impl Layout {
             format!("--listen={}", broker.line),
             format!("--listen-http={}", broker.http),
         ];
+        command.extend(broker.doors.iter().cloned());
         if !self.is_alone() {
             let peers = self.brokers.iter().map(|peer| format!("{}@{}", peer.id, peer.peer));
             command.push(format!("--listen-peer={}", broker.peer));
@@ -169,7 +206,14 @@ impl Broker {
         let at = |step: u16| {
             SocketAddr::from((Ipv4Addr::LOCALHOST, port.saturating_add(above).saturating_add(step)))
         };
-        Self { id, line: at(0), http: at(HTTP_ABOVE), peer: at(PEER_ABOVE), data }
+        Self {
+            id,
+            line: at(0),
+            http: at(HTTP_ABOVE),
+            peer: at(PEER_ABOVE),
+            data,
+            doors: Vec::new(),
+        }
     }
 
     fn listens(&self, alone: bool) -> impl Iterator<Item = SocketAddr> {

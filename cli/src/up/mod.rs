@@ -33,7 +33,7 @@ use clap::Args;
 
 use crate::job::program::ProgramArgs;
 use access::Access;
-use layout::{Layout, PORT_MAX};
+use layout::{Layout, PORT_DEFAULT, PORT_MAX};
 use service::Service;
 use supervisor::Supervisor;
 
@@ -53,9 +53,17 @@ pub struct UpArgs {
     brokers: Option<usize>,
     /// The first broker's port; the other brokers use the next ports. HTTP is 70 ports above, and connections between
     /// brokers are 90 above
-    #[arg(long, env = "AKLIGHT_UP_PORT", default_value_t = 7000,
+    #[arg(long, env = "AKLIGHT_UP_PORT", default_value_t = PORT_DEFAULT,
           value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
     port: u16,
+    /// The first broker's port for Kafka clients [default: 9092, or none with another --port]
+    #[arg(long, env = "AKLIGHT_UP_KAFKA_PORT", value_name = "PORT",
+          value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
+    kafka_port: Option<u16>,
+    /// The first broker's port for MQTT clients [default: 1883, or none with another --port]
+    #[arg(long, env = "AKLIGHT_UP_MQTT_PORT", value_name = "PORT",
+          value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
+    mqtt_port: Option<u16>,
     /// Let `aklight fault` break the brokers on purpose
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
@@ -91,8 +99,12 @@ pub struct UpArgs {
 
 /// Runs all processes until the program is ended.
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let layout = Layout::new(&args.dir, args.port, args.brokers)?;
+    let mut layout = Layout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
+    // A second cluster on this machine must not take the usual ports from the first.
+    let usual = |port| (args.port == PORT_DEFAULT).then_some(port);
+    layout.open_door("Kafka", args.kafka_port.or(usual(9092)));
+    layout.open_door("MQTT", args.mqtt_port.or(usual(1883)));
     private::keep();
     private::close(&args.dir, |name| {
         matches!(name, "data" | "spool" | "offsets" | "jobs" | "demo.toml")

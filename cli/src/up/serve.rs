@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use aklight_auth::SECRET_FILE;
-use aklight_broker::config::{SecurityArgs, TlsMode};
+use aklight_broker::config::{DoorArgs, SecurityArgs, TlsMode};
 use aklight_common::clock::SystemClock;
 use aklight_common::logging::LogArgs;
 use aklight_common::private;
@@ -45,21 +45,39 @@ pub struct ServeArgs {
         value_name = "IP:PORT"
     )]
     listen_http: SocketAddr,
+    #[command(flatten)]
+    doors: DoorArgs,
     #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
     security: SecurityArgs,
 }
 
 impl ServeArgs {
     /// Returns the files of the secret and of the keys, if the broker's clients need a key or TLS.
-    fn access(&self) -> Option<Access> {
+    fn access(&self, doors: &[SocketAddr]) -> Option<Access> {
         let SecurityArgs { cluster_secret_file, closed, insecure, tls, .. } = &self.security;
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        let is_reachable = !(is_loopback(self.listen) && is_loopback(self.listen_http));
+        let is_reachable =
+            ![self.listen, self.listen_http].iter().chain(doors).copied().all(is_loopback);
         let is_closed = !insecure && (*closed || is_reachable);
         (is_closed || *tls == TlsMode::Required).then(|| {
             let default = || self.dir.join("data").join(SECRET_FILE);
             Access::new(cluster_secret_file.clone().unwrap_or_else(default), &self.dir)
         })
+    }
+
+    /// Returns the broker's flags for Kafka and MQTT.
+    fn door_flags(&self) -> impl Iterator<Item = String> {
+        let DoorArgs { kafka_listen, kafka_advertise, mqtt_listen, mqtt_max_keepalive } =
+            &self.doors;
+        let flag =
+            |name: &str, value: &Option<String>| Some(format!("--{name}={}", value.as_ref()?));
+        let flags = [
+            flag("kafka-listen", kafka_listen),
+            flag("kafka-advertise", kafka_advertise),
+            flag("mqtt-listen", mqtt_listen),
+            Some(format!("--mqtt-max-keepalive={mqtt_max_keepalive}")),
+        ];
+        flags.into_iter().flatten()
     }
 
     /// Returns the broker's flags for security. `has_access` says that the secret's file is named elsewhere.
@@ -129,7 +147,11 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
             ]),
         ),
     ];
-    let access = args.access();
+    let mut wrong = Vec::new();
+    let doors = args.doors.resolve(&mut wrong);
+    anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let access = args.access(&[doors.kafka, doors.mqtt].concat());
+    services[0].add_args(args.door_flags());
     services[0].add_args(args.security_flags(access.is_some()));
     with_access(&mut services, access.as_ref());
     with_log(&mut services, log);

@@ -307,6 +307,9 @@ impl Supervisor {
             let secret = self.access.as_ref().map(|access| format!(" {}", access.secret_flag()));
             let secret = secret.unwrap_or_default();
             self.say(&format!("in another terminal: aklight top --brokers {brokers}{secret}"));
+            for door in std::mem::take(&mut self.layout.doors) {
+                self.say(&door);
+            }
             self.refresh_keys();
             self.services
                 .iter_mut()

@@ -70,6 +70,18 @@ impl<'a> Extras<'a> {
         })
     }
 
+    /// Returns the value of the first header with this name.
+    #[must_use]
+    pub fn header(self, name: &str) -> Option<&'a [u8]> {
+        self.headers().find(|(known, _)| *known == name).map(|(_, value)| value)
+    }
+
+    /// Returns the number of bytes that are stored.
+    #[must_use]
+    pub const fn size(self) -> usize {
+        self.0.len()
+    }
+
     /// Copies the headers, and the flags for a null key or payload, into an owned buffer.
     #[must_use]
     pub fn to_buf(self) -> ExtrasBuf {

@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{Duration, timeout};
 
 use super::{Kit, number_in};
+use crate::gates::Protocol;
 
 /// How long a client waits for an answer. A broker takes at most 5 s to acknowledge or refuse a record. The other 3 s
 /// allow for a broker that is suspended in the meantime.
@@ -50,7 +51,7 @@ impl Connection {
 
     /// Connects to the broker with the id `broker`.
     pub fn to(kit: &Kit, broker: u64) -> Option<Self> {
-        let (stream, life) = kit.gates.connect(broker)?;
+        let (stream, life) = kit.gates.connect(broker, Protocol::Line)?;
         Some(Self {
             stream,
             cutter: LineCutter::new(LINE_BYTES_MAX),

@@ -1,5 +1,5 @@
-//! Simulated clients. They speak the line protocol, report the answers of the brokers to the oracle, and connect to
-//! another broker after a failure.
+//! Simulated clients. They report the answers of the brokers to the oracle, and connect to another broker after a
+//! failure. All speak the line protocol, except `kafka` and `mqtt`.
 //!
 //! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the answers
 //! that it gets.
@@ -7,6 +7,9 @@
 mod auditor;
 mod connection;
 mod consumer;
+mod frames;
+pub mod kafka;
+pub mod mqtt;
 mod producer;
 mod queues;
 mod reader;
@@ -75,6 +78,8 @@ pub struct Progress {
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, Delivered>>,
+    /// The promises of Kafka and MQTT that clients have seen broken. The oracle does not know these protocols.
+    pub complaints: Mutex<Vec<String>>,
 }
 
 /// The progress of a persistent consumer.

@@ -47,7 +47,7 @@ impl Broker {
             transport: Arc::new(NoPeers),
             gate: Gate::new(GateConfig::OPEN, clock.clone()),
         };
-        let addresses = Addresses { client: "here:7000".into(), http: "here:7070".into() };
+        let addresses = Addresses { client: "here:7000".into(), ..Addresses::default() };
         let door = Arc::new(Door::new(ID, Arc::new(Faults::new(false))));
         let config = config(tail_cache_bytes);
         let node = runtime.block_on(Node::start(

@@ -79,7 +79,10 @@ impl World {
     }
 
     /// Makes a request at a random broker, and runs the simulation until it is answered. Returns `None` if it fails.
-    fn ask<T, F>(&mut self, request: impl FnOnce(Access) -> F) -> std::io::Result<Option<T>>
+    pub(super) fn ask<T, F>(
+        &mut self,
+        request: impl FnOnce(Access) -> F,
+    ) -> std::io::Result<Option<T>>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,

@@ -3,6 +3,8 @@
 //! ```text
 //! door ─▶ store.access(caller) ─┬─ writer, write      records in
 //!                               ├─ reading            records out: live, newest, scans, by time
+//!                               ├─ offsets            a topic as a log of its own; retained records
+//!                               ├─ states             sessions and groups of Kafka and MQTT clients
 //!                               ├─ series             topics by name, for metrics with labels
 //!                               ├─ consumers          registered consumers, and their positions
 //!                               ├─ queue, queues      work queues
@@ -17,9 +19,11 @@
 
 mod accounts;
 mod consumers;
+mod offsets;
 mod queues;
 mod reading;
 mod series;
+mod states;
 mod topics;
 
 use std::collections::HashMap;
@@ -27,7 +31,7 @@ use std::sync::Arc;
 
 use aklight_auth::{Caller, Permission, Rights};
 use aklight_common::record::Record;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{self, Change, ClusterView, PartitionView};
@@ -38,8 +42,10 @@ use crate::store::Store;
 use crate::writer::{self, Writer};
 
 pub use consumers::{Consumer, ConsumerView};
+pub use offsets::Extent;
 pub use queues::{Message, Queue};
 pub use reading::Spans;
+pub use states::{Holding, Saved, StateWatch};
 pub use topics::Start;
 
 /// The handle through which one client's requests reach a store.
@@ -78,6 +84,19 @@ impl Access {
     /// When the caller lacks the right.
     pub fn register_producer(&self, id: &str) -> Result<(), StoreError> {
         writer::check_producer(&self.caller, id)
+    }
+
+    /// Returns a producer id that the caller may use without a right. `name` must be a valid id of at most 60 bytes.
+    #[must_use]
+    pub fn own_producer(&self, name: std::fmt::Arguments<'_>) -> String {
+        format!("{}:{name}", self.caller.name())
+    }
+
+    /// Returns the highest sequence number of a producer in this broker's copy of a partition, or 0 if it has none.
+    /// Returns `None` if the partition may have forgotten the producer, which may then begin with any number.
+    #[must_use]
+    pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
+        self.store.partitions.get(partition).map_or(Some(0), |of| of.highest_sequence(producer))
     }
 
     /// Checks that the caller may write to a topic. A [`Writer`] checks this too. A door calls it to refuse a request
@@ -206,6 +225,29 @@ impl Access {
     #[must_use]
     pub fn cluster(&self) -> ClusterView {
         control::status(&self.store)
+    }
+
+    /// Returns this broker's id, and that of the metadata's leader if one is known.
+    #[must_use]
+    pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
+        let me = self.store.broker;
+        (me, self.store.sessions.group().role().leader(me))
+    }
+
+    /// Whether a majority of the voting brokers has answered this one within the last seconds. If not, its copies may
+    /// be outdated.
+    #[must_use]
+    pub fn hears_majority(&self) -> bool {
+        let voters = self.store.sessions.group().voters();
+        2 * voters.iter().filter(|id| self.store.pulse.is_alive(**id)).count() > voters.len()
+    }
+
+    /// Returns the brokers that are alive, each with its addresses for Kafka clients.
+    #[must_use]
+    pub fn kafka_addresses(&self) -> Vec<(BrokerId, Vec<String>)> {
+        let brokers = self.store.sessions.metadata().brokers().into_iter();
+        let alive = brokers.filter(|(id, _)| self.store.pulse.is_alive(*id));
+        alive.map(|(id, info)| (id, info.kafka)).collect()
     }
 
     /// Returns the partitions, as this broker sees them.

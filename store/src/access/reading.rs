@@ -93,7 +93,7 @@ impl Access {
         self.store.watches.watch(pattern)
     }
 
-    /// Like [`Self::push_batches`], for a connection whose only subscription is the pattern of `watch`. Most batches
+    /// Like [`Self::push_batches`], for a connection that has a watch for each of its subscriptions. Most batches
     /// without a matching record are skipped.
     ///
     /// # Errors
@@ -101,11 +101,11 @@ impl Access {
     pub fn push_watched(
         &self,
         live: &mut Live,
-        watch: &mut Watch,
+        watches: &mut [Watch],
         take: Take<'_>,
     ) -> Result<Pushed, StoreError> {
         live.restrict(self.caller.rights()?);
-        watch.push(live, take)
+        crate::read::watch::push(watches, live, take)
     }
 
     /// Returns the number of records that the subscriptions of a connection have not reached yet.

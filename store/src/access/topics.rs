@@ -15,7 +15,7 @@ use crate::partition::Partition;
 use crate::partition::topics::TopicStats;
 use crate::read::barrier::{self, READ_WAIT};
 use crate::read::span;
-use crate::sessions::{Deleted, SessionError};
+use crate::sessions::{Deleted, NOTES_MAX, SessionError, TopicRegistry};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,6 +145,24 @@ impl Access {
         }
         control::change_topic(&self.store, topic.as_str(), true, Vec::new()).await?;
         Ok(true)
+    }
+
+    /// Creates a topic that a client is about to use, so that it is listed before it has records. Does nothing if the
+    /// caller may not write to it, or if many topics were created already.
+    ///
+    /// # Errors
+    /// When the change cannot be stored.
+    pub async fn announce_topic(&self, topic: &Topic) -> Result<(), StoreError> {
+        let name = topic.as_str();
+        let has_records = self.store.partitions.iter().any(|of| of.topics.has(name));
+        let is_wanted = |all: &TopicRegistry| !all.is_created(name) && all.len() < NOTES_MAX / 10;
+        if !has_records
+            && self.caller.rights()?.may_write(name.as_bytes())
+            && self.store.sessions.metadata().topics(is_wanted)
+        {
+            self.create_topic(topic).await?;
+        }
+        Ok(())
     }
 
     /// Deletes a topic, so that its present records count as deleted. Returns false if it does not exist.

@@ -13,7 +13,9 @@ use super::view::group_ids;
 use crate::cluster::GroupStatus;
 use crate::error::StoreError;
 use crate::read::barrier::READ_WAIT;
-use crate::sessions::{LEVEL_ACCOUNTS, LEVEL_HEADERS, LEVEL_QUEUES, MetaCommand, SessionError};
+use crate::sessions::{
+    LEVEL_ACCOUNTS, LEVEL_HEADERS, LEVEL_QUEUES, LEVEL_STATES, MetaCommand, SessionError,
+};
 use crate::store::Store;
 
 /// Raises the cluster's format level (the version of its data formats) so that records may have headers, null keys and
@@ -39,6 +41,14 @@ pub async fn allow_accounts(store: &Store) -> Result<(), StoreError> {
 /// As [`raise`].
 pub async fn allow_queues(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_QUEUES).await
+}
+
+/// Raises the cluster's format level so that it keeps saved states, retained records and gapless sequences.
+///
+/// # Errors
+/// As [`raise`].
+pub async fn allow_states(store: &Store) -> Result<(), StoreError> {
+    raise(store, LEVEL_STATES).await
 }
 
 /// Raises the format level: allows the cluster to write formats that older releases cannot read.

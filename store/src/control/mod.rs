@@ -6,6 +6,7 @@
 //! - `keeper`: moves copies and leaders to the brokers that should have them
 //! - `consumers`: sets the positions of a consumer back, or deletes them on request or when the consumer has expired
 //! - `topics`: notes that a topic was created or deleted
+//! - `states`: releases the saved states of clients that are gone, stores their wills, and deletes expired states
 //! - `audit`: writes the audit log
 //! - `level`: which formats may be written
 //! - `view`: the present state of the cluster, for users
@@ -22,6 +23,7 @@ mod level;
 mod moves;
 mod quorum;
 mod ready;
+mod states;
 mod topics;
 mod view;
 
@@ -29,9 +31,10 @@ pub use audit::keep_audit;
 pub use change::{Change, change};
 pub use consumers::{expire_consumers, rewind_consumer};
 pub use keeper::keep;
-pub use level::{allow_accounts, allow_headers, allow_queues};
+pub use level::{allow_accounts, allow_headers, allow_queues, allow_states};
 pub use moves::keep_queues;
 pub use ready::obstacles;
+pub use states::{keep_states, store_wills};
 pub use topics::change_topic;
 pub use view::{
     BrokerState, BrokerView, ClusterView, GroupView, PartitionView, ReplicaView, partitions,

@@ -176,9 +176,9 @@ fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     let mut brokers = store.sessions.metadata().brokers();
     if brokers.is_empty() {
         // The cluster was just created, and this broker has not announced its addresses yet.
-        let (peer, http) = (String::new(), String::new());
         let incarnation = "unknown".to_owned();
-        let own = BrokerInfo { incarnation, peer, client: store.address.clone(), http };
+        let own =
+            BrokerInfo { incarnation, client: store.address.clone(), ..BrokerInfo::default() };
         brokers.insert(store.broker, own);
     }
     let view = brokers.into_iter().map(|(id, info)| {

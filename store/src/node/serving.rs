@@ -52,6 +52,7 @@ impl Foundation<'_> {
             inflight: Arc::new(Semaphore::new(inflight_bytes_max.div_ceil(PERMIT_BYTES))),
             inflight_bytes_max,
             far_waits: Semaphore::new(FAR_WAITS_MAX),
+            holders: parking_lot::Mutex::default(),
             costly: Costly::default(),
             broker: self.config.broker,
             address,

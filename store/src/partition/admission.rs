@@ -9,6 +9,9 @@
 //! The leader knows all accepted sequence numbers: each is either stored or on its way on this broker. If another
 //! broker has led since this leader was elected, it may have accepted further numbers. But then this leader's proposals
 //! are no longer appended.
+//!
+//! A [`GAPLESS`] producer must continue after its highest sequence number. The leader proposes nothing else while
+//! records of such a producer are on their way, because Raft may refuse one proposal and store the next.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +19,7 @@ use aklight_common::Offset;
 use aklight_common::record::{Body, BodyBuilder, Once};
 
 use super::placed::{Outcome, Placed};
-use super::sequences::{Known, Table};
+use super::sequences::{GAPLESS, Known, Table};
 
 /// The new sequence numbers in one proposal (records that are about to be stored). For each producer, it
 /// maps a sequence number to the index of its record in the proposal.
@@ -24,6 +27,15 @@ use super::sequences::{Known, Table};
 pub(super) struct LetIn(HashMap<Box<str>, BTreeMap<u64, u32>>);
 
 impl LetIn {
+    /// Whether one of the producers may not skip sequence numbers.
+    pub(super) fn has_gapless(&self) -> bool {
+        self.0.keys().any(|producer| producer.ends_with(GAPLESS))
+    }
+
+    fn highest(&self, producer: &str) -> Option<u64> {
+        self.0.get(producer)?.last_key_value().map(|(sequence, _)| *sequence)
+    }
+
     fn place(&self, once: Once<'_>) -> Option<u32> {
         self.0.get(once.producer)?.get(&once.sequence).copied()
     }
@@ -46,7 +58,7 @@ pub(super) enum Each {
     /// The record is at position `nth` in the Raft proposal with the id `number`. For a duplicate, the fields point to
     /// the original record, which may be in an earlier proposal.
     In { number: u64, nth: u32 },
-    /// The record needs no proposal, because it is already stored or its sequence number is too old.
+    /// The record needs no proposal, because it is already stored or its sequence number is refused.
     Known(Outcome),
 }
 
@@ -106,7 +118,7 @@ pub(super) fn admit(
     Admitted { body: pick(body, number, &each), let_in, each: Some(each) }
 }
 
-/// Returns the outcome for a record that is a duplicate or whose sequence number is too old. Returns `None` if the
+/// Returns the outcome for a record that is a duplicate or whose sequence number is refused. Returns `None` if the
 /// record is new.
 fn decide(
     once: Once<'_>,
@@ -126,6 +138,16 @@ fn decide(
         .copied()
         .chain(here)
         .find_map(|(number, let_in)| Some(Each::In { number, nth: let_in.place(once)? }))
+        .or_else(|| gap_before(once, stored, let_in).map(|next| Each::Known(Outcome::Early(next))))
+}
+
+/// Returns the next sequence number of a producer, if this record skips it and the producer may not do that.
+fn gap_before(once: Once<'_>, stored: &Table, let_in: &LetIn) -> Option<u64> {
+    if !once.producer.ends_with(GAPLESS) {
+        return None;
+    }
+    let highest = let_in.highest(once.producer).max(stored.highest(once.producer))?;
+    Some(highest.saturating_add(1)).filter(|next| once.sequence > *next)
 }
 
 /// Returns the new records of a batch. A record that occurs several times in the batch is returned only once.
@@ -190,6 +212,24 @@ mod tests {
     fn payloads(admitted: &Admitted) -> Vec<u8> {
         let body = admitted.body.iter().flat_map(Body::records);
         body.flat_map(|record| record.expect("decodes").payload.to_vec()).collect()
+    }
+
+    #[test]
+    fn a_gapless_producer_continues_after_its_highest_sequence() {
+        let (producer, table) = (format!("p{GAPLESS}"), Sequences::default());
+        let admit = |sequences: &[u64]| {
+            let mut body = BodyBuilder::new();
+            for sequence in sequences {
+                let once = Some(Once { producer: &producer, sequence: *sequence });
+                body.push(&Record { once, ..Record::new("t", b"", b"") });
+            }
+            table.read(|table| admit(&body.finish(), 0, table, &[]))
+        };
+        let early = |next| Each::Known(Outcome::Early(next));
+        assert_eq!(admit(&[2, 3]).each, Some(vec![early(1), early(1)]));
+        assert!(admit(&[1, 2]).let_in.has_gapless());
+        table.store([(producer.as_str(), 1, Offset(0))].into_iter());
+        assert_eq!(admit(&[2, 4]).each, Some(vec![Each::In { number: 0, nth: 0 }, early(3)]));
     }
 
     #[test]

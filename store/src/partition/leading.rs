@@ -149,7 +149,9 @@ impl Leading {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        !self.is_over && self.flights.len() < PROPOSALS_MAX
+        !self.is_over
+            && self.flights.len() < PROPOSALS_MAX
+            && !self.flights.back().is_some_and(|flight| flight.let_in.has_gapless())
     }
 
     /// Whether this leader still accepts batches to propose, and the results of all proposed batches are known.

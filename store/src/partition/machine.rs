@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::desk::Desk;
+use super::retained::{Retained, SavedRetained};
 use super::sequences::{SavedPairs, SavedProducer, Sequences};
 use super::topics::{SavedTopics, Topics};
 use crate::replication::{Committed, Machine};
@@ -27,13 +28,16 @@ pub struct Learnt {
     pub stamp: Arc<Stamp>,
     /// The queues.
     pub desk: Arc<Desk>,
+    /// The retained records.
+    pub retained: Retained,
     newest_us: AtomicU64,
 }
 
 impl Learnt {
     fn new(stamp: Arc<Stamp>) -> Self {
         let desk = Arc::new(Desk::new(stamp.clone()));
-        Self { sequences: Sequences::default(), stamp, desk, newest_us: AtomicU64::new(0) }
+        let (sequences, retained) = Default::default();
+        Self { sequences, stamp, desk, retained, newest_us: AtomicU64::new(0) }
     }
 
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
@@ -62,6 +66,8 @@ struct Checkpoint {
     /// The sequence numbers of stored records, by producer. Checkpoints that the first version of AKLight wrote do not
     /// have this field.
     sequences: Option<Vec<SavedProducer>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    retained: Option<SavedRetained>,
 }
 
 impl RecordMachine {
@@ -82,13 +88,14 @@ impl RecordMachine {
         let mut damage = None;
         let mut newest_us = entry.body.first_time_us;
         let mut once = Vec::new();
-        let mut has_queues = false;
+        let (mut has_queues, mut has_extras) = (false, false);
         let records = read(entry, &mut damage, &mut has_queues);
         let records = records.map(|(offset, record)| {
             newest_us = newest_us.max(record.time_us);
             if let Some(of) = record.once {
                 once.push((of.producer, of.sequence, offset));
             }
+            has_extras |= !record.extras.is_none();
             (record.topic, offset, record.time_us)
         });
         self.topics.count(records);
@@ -99,15 +106,27 @@ impl RecordMachine {
         if has_queues {
             self.learnt.desk.apply(entry.base_offset, entry.body);
         }
+        if has_extras {
+            self.note_retained(entry);
+        }
         match damage {
             Some(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             None => Ok(()),
         }
     }
 
+    #[cold]
+    fn note_retained(&self, entry: &Committed<'_>) {
+        let records = entry.body.records().map_while(Result::ok);
+        for (offset, record) in (entry.base_offset.0..).map(Offset).zip(records) {
+            self.learnt.retained.apply(offset, &record);
+        }
+    }
+
     fn save(&self, topics: SavedTopics, below: Offset) -> io::Result<Vec<u8>> {
         let sequences = Some(self.learnt.sequences.save(below));
-        let checkpoint = Checkpoint { topics, producers: SavedPairs::new(), sequences };
+        let retained = self.learnt.retained.save();
+        let checkpoint = Checkpoint { topics, producers: SavedPairs::new(), sequences, retained };
         let (mut bytes, queues) =
             (serde_json::to_vec(&checkpoint)?, self.learnt.desk.table().save()?);
         if !queues.is_empty() {
@@ -181,6 +200,7 @@ impl Machine for RecordMachine {
             serde_json::from_slice(checkpoint)?
         };
         self.topics.restore(saved.topics);
+        self.learnt.retained.restore(saved.retained);
         match saved.sequences {
             Some(sequences) => self.learnt.sequences.restore(sequences),
             None => self.learnt.sequences.restore_pairs(&saved.producers),

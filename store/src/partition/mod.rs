@@ -10,7 +10,8 @@
 //! PRODUCE_ONCE for repeats, and `leading` then proposes the records to the Raft group. Otherwise, `following` forwards
 //! the batches to the leader, in order (`passing`, `streams`). On every broker, the module `machine` applies the
 //! committed records. It counts topics, remembers the sequence numbers of records (`sequences`), and moves the high
-//! watermark, up to which readers may read. It passes the records of queues on to the `desk`.
+//! watermark, up to which readers may read. It passes the records of queues on to the `desk`, and notes
+//! which records are `retained`.
 //!
 //! Invariant: start ≤ high watermark ≤ the log's end.
 
@@ -26,6 +27,7 @@ mod mailbox;
 mod parcel;
 mod passing;
 mod placed;
+pub mod retained;
 pub mod scrub;
 pub mod sequences;
 mod streams;
@@ -41,16 +43,18 @@ use aklight_common::{BrokerId, Offset, PartitionId, Term};
 use aklight_log::Log;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::StoreError;
-use crate::replication::{Answers, Group, GroupStatus, Peers};
-use crate::stamp::Stamp;
+use crate::replication::{Answers, Group, GroupStatus, Peers, Role};
 use desk::Desk;
 use forwarded::Entrance;
 use leading::GroupSequencer;
+use machine::Learnt;
 use mailbox::Mailbox;
+use parcel::AnswerReceiver;
+use retained::Retained;
 use streams::Streams;
 use topics::Topics;
 
@@ -102,7 +106,7 @@ pub struct Partition {
     /// Held while the leader carries messages of queues forward.
     pub(crate) carrying: Mutex<()>,
     streams: Arc<Streams>,
-    stamp: Arc<Stamp>,
+    learnt: Arc<Learnt>,
     mailbox: Mailbox,
     entrance: Entrance,
     high_watermark: watch::Receiver<Offset>,
@@ -116,7 +120,7 @@ impl Partition {
         let PartitionParts { id, log, group, machine, peers, stop } = parts;
         let (mailbox, inbox) = Mailbox::new();
         let streams = Arc::new(Streams::default());
-        let (topics, stamp) = (machine.topics.clone(), machine.learnt.stamp.clone());
+        let (topics, learnt) = (machine.topics.clone(), machine.learnt.clone());
         let actor = Actor {
             group: group.id(),
             sequencer: Arc::new(GroupSequencer { group: group.clone(), log: log.clone() }),
@@ -141,7 +145,7 @@ impl Partition {
             peers,
             stop,
             streams,
-            stamp,
+            learnt,
             mailbox,
         };
         (partition, actor)
@@ -166,7 +170,17 @@ impl Partition {
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
     /// the timestamps of records.
     pub fn now_us(&self) -> u64 {
-        self.stamp.now_us()
+        self.learnt.stamp.now_us()
+    }
+
+    /// Returns the retained records.
+    pub fn retained(&self) -> &Retained {
+        &self.learnt.retained
+    }
+
+    /// Returns the highest sequence number of a producer in this broker's copy, as `sequences::Table` does.
+    pub fn highest_sequence(&self, producer: &str) -> Option<u64> {
+        self.learnt.sequences.read(|table| table.highest(producer))
     }
 
     /// Returns the Raft group that replicates the partition.
@@ -200,7 +214,24 @@ impl Partition {
     /// # Errors
     /// When it is not certain that the records are stored.
     pub async fn store_own(&self, body: Body, term: Term) -> Result<(), StoreError> {
-        let (parcel, told) = Parcel::own(body, self.streams.begin(self.peers.me(), term));
+        self.store(Parcel::own(body, self.streams.begin(self.peers.me(), term))).await
+    }
+
+    /// Stores records that retention must not lose, whichever broker leads. On the leader, they may use a part of the
+    /// disk's reserve.
+    ///
+    /// # Errors
+    /// When it is not certain that the records are stored.
+    pub async fn store_copies(&self, body: Body) -> Result<(), StoreError> {
+        // Retention stores one batch at a time, so it needs no share of the broker's memory budget.
+        match (self.group.role(), Arc::new(Semaphore::new(1)).try_acquire_owned()) {
+            (Role::Leads(term), _) => self.store_own(body, term).await,
+            (_, Ok(permit)) => self.store(Parcel::new(body, 0, permit)).await,
+            (_, Err(_)) => unreachable!("a new semaphore has its permit"),
+        }
+    }
+
+    async fn store(&self, (parcel, told): (Parcel, AnswerReceiver)) -> Result<(), StoreError> {
         // A parcel that is given back is dropped, which ends the wait.
         let _ = self.take(parcel).await;
         let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());

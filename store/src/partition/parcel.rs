@@ -19,7 +19,7 @@ use super::streams::StreamId;
 type AnswerSender = oneshot::Sender<Result<Placed, ProduceError>>;
 
 /// The channel on which a caller gets its answer.
-type AnswerReceiver = oneshot::Receiver<Result<Placed, ProduceError>>;
+pub(super) type AnswerReceiver = oneshot::Receiver<Result<Placed, ProduceError>>;
 
 /// A caller that waits until its records are stored. The records are part of a batch ([`Parcel`]).
 #[derive(Debug)]

@@ -13,7 +13,8 @@
 //!   2 stored together  offset of the first record (u64); the other records follow it directly
 //!   3 a result each    number of records (u32), and for each record either
 //!                      0 (u8) and the offset at which it is stored (u64), or
-//!                      1 (u8) if it is too old, and the highest forgotten sequence number (u64)
+//!                      1 (u8) if it is too old, and the highest forgotten sequence number (u64), or
+//!                      2 (u8) if it would leave a gap, and the next sequence number (u64)
 //!   4 no room          length (u32), text of the error
 //!   5 not stored       length (u32), text of the error
 //!   6 not known        length (u32), text of the error
@@ -139,6 +140,7 @@ impl Said {
                     let (what, number) = match outcome {
                         Outcome::Stored(offset) => (0, offset.0),
                         Outcome::TooOld(highest) => (1, *highest),
+                        Outcome::Early(next) => (2, *next),
                     };
                     out.put_u8(what);
                     out.put_u64_le(number);
@@ -175,6 +177,7 @@ fn get_outcome(message: &mut Bytes) -> io::Result<Outcome> {
     match what {
         0 => Ok(Outcome::Stored(Offset(number))),
         1 => Ok(Outcome::TooOld(number)),
+        2 => Ok(Outcome::Early(number)),
         _ => Err(damaged("this release does not know this kind of answer")),
     }
 }
@@ -216,6 +219,7 @@ mod tests {
         let outcome = prop_oneof![
             any::<u64>().prop_map(|at| Outcome::Stored(Offset(at))),
             any::<u64>().prop_map(Outcome::TooOld),
+            any::<u64>().prop_map(Outcome::Early),
         ];
         prop_oneof![
             Just(Said::Welcome),

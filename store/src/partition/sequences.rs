@@ -40,6 +40,10 @@ const PRODUCERS_MAX: usize = 16_384;
 /// a producer starts a new run every second.
 const RUNS_MAX: usize = 1 << 20;
 
+/// A producer whose id has this ending may not skip a sequence number. A record that would leave a gap is refused, so
+/// that it cannot overtake an earlier record that the producer has to send again.
+pub const GAPLESS: &str = ".$gapless";
+
 /// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.
 const ROOM_MIN: usize = 64;
 
@@ -178,6 +182,16 @@ impl Table {
     #[must_use]
     pub fn look(&self, producer: &str, sequence: u64) -> Known {
         self.producers.get(producer).map_or(Known::New, |producer| producer.look(sequence))
+    }
+
+    /// Returns the highest stored sequence number of a producer, or 0 if it has stored no record. Returns `None` if
+    /// the producer is unknown and may have been forgotten.
+    #[must_use]
+    pub fn highest(&self, producer: &str) -> Option<u64> {
+        match self.producers.get(producer) {
+            Some(known) => Some(known.runs.back().map_or(known.forgotten, Run::last)),
+            None => (self.producers.len() < PRODUCERS_MAX).then_some(0),
+        }
     }
 
     fn store(&mut self, id: &str, sequence: u64, offset: Offset) {

@@ -30,6 +30,14 @@ pub struct TopicStats {
     pub last: u64,
     /// The time of the newest record, in microseconds since the Unix epoch.
     pub last_time_us: u64,
+    /// A reader that continues before this offset has missed a record of the topic, which retention has deleted. The
+    /// value may be too low, because retention knows only how many records it deletes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lost_before: u64,
+}
+
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 #[derive(Debug, Default)]
@@ -67,9 +75,13 @@ impl Topics {
     pub fn count<'a>(&self, records: impl Iterator<Item = (&'a [u8], Offset, u64)>) {
         let mut state = self.state.write();
         for (topic, offset, time_us) in records {
-            let newest = TopicStats { records: 1, last: offset.0, last_time_us: time_us };
+            let newest =
+                TopicStats { records: 1, last: offset.0, last_time_us: time_us, lost_before: 0 };
             match state.stats.get_mut(topic) {
-                Some(stats) => *stats = TopicStats { records: stats.records + 1, ..newest },
+                Some(stats) => {
+                    (stats.last, stats.last_time_us) = (offset.0, time_us);
+                    stats.records += 1;
+                }
                 // A topic that is not valid UTF-8 is ignored. That should not happen, because topics are checked when
                 // records are accepted.
                 None => std::str::from_utf8(topic).map_or((), |topic| state.insert(topic, newest)),
@@ -145,13 +157,16 @@ impl Topics {
         self.state.read().subtracted_upto
     }
 
-    /// Subtracts the records that retention is about to delete from each topic's record count. `upto` is the last log
-    /// entry that will be deleted.
-    pub fn subtract(&self, dropped: &BTreeMap<String, u64>, upto: RaftIndex) {
+    /// Subtracts the records that retention is about to delete from each topic's record count. They lie between the
+    /// offset `start` and the end of the log entry `upto`.
+    pub fn subtract(&self, dropped: &BTreeMap<String, u64>, start: Offset, upto: RaftIndex) {
         let mut state = self.state.write();
         for (topic, records) in dropped {
             let Some(stats) = state.stats.get_mut(topic.as_bytes()) else { continue };
             stats.records = stats.records.saturating_sub(*records);
+            if *records > 0 {
+                stats.lost_before = start.0 + records;
+            }
             if stats.records == 0 {
                 state.stats.remove(topic.as_bytes());
                 state.names.remove(topic);

@@ -21,7 +21,8 @@ pub struct Newest {
     pub topic: String,
     /// The partition that holds the record.
     pub partition: PartitionId,
-    pub(crate) offset: Offset,
+    /// The offset of the record.
+    pub offset: Offset,
     /// When the record was received, in microseconds since the Unix epoch.
     pub time_us: u64,
 }

@@ -105,6 +105,37 @@ pub fn read_up_to(
     }
 }
 
+/// Passes the committed records at these offsets to `sink`. The offsets must be in ascending order. Records that were
+/// deleted or are damaged beyond repair are left out.
+///
+/// # Errors
+/// When the disk does not answer, or the stored records do not decode.
+pub fn pick(
+    partition: &Partition,
+    mut offsets: &[Offset],
+    sink: Sink<'_>,
+) -> Result<(), StoreError> {
+    while let Some(&first) = offsets.first() {
+        // The read does not stop at the partition's end, because a committed batch is noted just before that moves.
+        let batch = match read_up_to(partition, first, Offset(u64::MAX), 1) {
+            Err(StoreError::Gap(_)) => None,
+            read => read?.into_iter().next(),
+        };
+        let end = batch.as_ref().map_or(first, |batch| batch.header.end_offset()).max(first.next());
+        let (wanted, later) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
+        for record in batch.iter().flat_map(|batch| records(batch, first)) {
+            let (offset, record) = record?;
+            match wanted.binary_search(&offset) {
+                Ok(_) => sink(partition.id, offset, &record),
+                Err(after) if after == wanted.len() => break,
+                Err(_) => {}
+            }
+        }
+        offsets = later;
+    }
+    Ok(())
+}
+
 /// Returns the records of a batch from the offset `from` on, each with its offset.
 pub fn records(
     batch: &Batch,

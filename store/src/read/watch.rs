@@ -190,28 +190,38 @@ impl Watch {
         // The sender lives as long as this watch.
         let _ = self.stretches.changed().await;
     }
+}
 
-    /// Works like [`Live::push_batches`] for a `live` that has only this pattern, and skips the other records.
-    pub(crate) fn push(&mut self, live: &mut Live, take: Take<'_>) -> Result<Pushed, StoreError> {
-        self.stretches.mark_unchanged();
-        let (mut pushed, met) = (Pushed::default(), Cell::new(0));
-        for partition in self.watches.partitions.iter() {
-            let next = self.skip(live, partition.id);
-            live.push_range(partition, next, take, &met, &mut pushed)?;
-            pushed.more |= !self.skip(live, partition.id).is_empty();
-        }
-        Ok(pushed)
+/// Works like [`Live::push_batches`] for a `live` that has only the patterns of these watches, and skips the other
+/// records.
+pub(crate) fn push(
+    watches: &mut [Watch],
+    live: &mut Live,
+    take: Take<'_>,
+) -> Result<Pushed, StoreError> {
+    watches.iter_mut().for_each(|watch| watch.stretches.mark_unchanged());
+    let (mut pushed, met) = (Pushed::default(), Cell::new(0));
+    let Some(Watch { watches: all, .. }) = watches.first() else { return Ok(pushed) };
+    for partition in all.partitions.iter() {
+        let next = skip(all, watches, live, partition.id);
+        live.push_range(partition, next, take, &met, &mut pushed)?;
+        pushed.more |= !skip(all, watches, live, partition.id).is_empty();
     }
+    Ok(pushed)
+}
 
-    /// Moves a subscriber to the next offsets that it must read, and returns them.
-    fn skip(&self, live: &mut Live, partition: PartitionId) -> Range<Offset> {
-        // The scanner notes a stretch before it moves on, so its position must be read first.
-        let scanned = self.watches.scanned(partition);
-        let next =
-            self.stretches.borrow()[partition.0 as usize].after(live.next(partition), scanned);
-        live.reach(partition, next.start);
-        next
-    }
+/// Moves a subscriber to the next offsets that it must read, and returns them.
+fn skip(all: &Watches, own: &[Watch], live: &mut Live, partition: PartitionId) -> Range<Offset> {
+    // The scanner notes a stretch before it moves on, so its position must be read first.
+    let (scanned, position) = (all.scanned(partition), live.next(partition));
+    let after =
+        |watch: &Watch| watch.stretches.borrow()[partition.0 as usize].after(position, scanned);
+    let first = own.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
+    // The stretches of the other patterns are complete only up to `scanned`.
+    let known = scanned.max(position);
+    let next = first.map_or(known..known, |first| first.start.min(known)..first.end);
+    live.reach(partition, next.start);
+    next
 }
 
 impl Drop for Watch {

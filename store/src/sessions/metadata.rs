@@ -18,33 +18,10 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::levels::check_level;
+use super::states::{Listeners, StateChange, StateTable};
 use super::topics::{TopicChange, TopicRegistry};
 use crate::replication::{Committed, GroupId, Machine, too_new};
-
-/// The highest version (level) of the data format that this release reads. A cluster writes data of a level above 0
-/// only after the command [`MetaCommand::Raise`] has allowed that level. The command is sent only if every member can
-/// read the new level.
-///
-/// | level | what is new |
-/// |---|---|
-/// | 0 | 0.1.0 before December 2026 |
-/// | 1 | [`MetaCommand::Forget`]; records with [extras](aklight_common::record::Extras) |
-/// | 2 | [`MetaCommand::Accounts`] |
-/// | 3 | queues |
-pub const FORMAT_LEVEL: u32 = 3;
-
-/// The first format level at which partitions have queues.
-pub const LEVEL_QUEUES: u32 = 3;
-
-/// The first format level at which the metadata holds accounts and sessions.
-pub const LEVEL_ACCOUNTS: u32 = 2;
-
-/// The first format level at which persistent consumers can be removed.
-pub const LEVEL_FORGET: u32 = 1;
-
-/// The first format level (version of the cluster's data format) at which records can have headers, a null key or a
-/// null payload.
-pub const LEVEL_HEADERS: u32 = 1;
 
 /// A change of the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +92,8 @@ pub enum MetaCommand {
     },
     /// Creates or deletes a topic.
     Topic(TopicChange),
+    /// Changes the saved states of clients.
+    States(Vec<StateChange>),
     /// Changes an account or a session.
     Accounts(DirectoryChange),
     /// Records how far consumers have processed records.
@@ -149,6 +128,9 @@ pub struct BrokerInfo {
     /// The address of this broker's HTTP server.
     #[serde(default)]
     pub http: String,
+    /// The addresses at which Kafka clients reach this broker, one for each listener.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kafka: Vec<String>,
 }
 
 /// The status of a broker in the cluster. A broker is identified by its id together with its incarnation (the random id
@@ -194,6 +176,8 @@ struct Metadata {
     directory: Directory,
     #[serde(default, skip_serializing_if = "TopicRegistry::is_empty")]
     topics: TopicRegistry,
+    #[serde(default, skip_serializing_if = "StateTable::is_empty")]
+    states: StateTable,
 }
 
 /// The metadata that results from the committed commands.
@@ -203,13 +187,16 @@ pub struct MetadataMachine {
     gate: OnceLock<Arc<Gate>>,
     state: RwLock<Metadata>,
     changes: watch::Sender<u64>,
+    /// The connections that wait for the change of a saved state.
+    pub listeners: Listeners,
 }
 
 impl MetadataMachine {
     /// Creates the state machine for the metadata's log, with an empty state.
     #[must_use]
     pub fn new(log: Log) -> Self {
-        Self { log, gate: OnceLock::new(), state: RwLock::default(), changes: watch::channel(0).0 }
+        let (gate, state, listeners) = Default::default();
+        Self { log, gate, state, changes: watch::channel(0).0, listeners }
     }
 
     /// Gives a gate the accounts and sessions. From now on, it is told each change before the command counts as
@@ -355,6 +342,7 @@ impl Metadata {
             MetaCommand::Forget { consumer } => self.forget(&consumer),
             MetaCommand::Rewind { consumer, positions } => self.rewind(&consumer, &positions),
             MetaCommand::Topic(change) => self.topics.apply(change),
+            MetaCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
             MetaCommand::Register { consumer, positions, instead_of } => {
                 if let Some(forgotten) = instead_of {
                     self.forget(&forgotten);
@@ -428,7 +416,12 @@ impl Machine for MetadataMachine {
             check_level(level)?;
         }
         let changes_accounts = matches!(command, MetaCommand::Accounts(_));
+        let keys = match &command {
+            MetaCommand::States(changes) => changes.iter().map(|it| it.key.clone()).collect(),
+            _ => Vec::new(),
+        };
         self.state.write().change(command, entry.index.0, entry.body.first_time_us);
+        keys.iter().for_each(|key| self.listeners.wake(key));
         if changes_accounts {
             self.tell_gate();
         }
@@ -457,6 +450,7 @@ impl Machine for MetadataMachine {
         if !checkpoint.is_empty() {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.tell_gate();
+            self.listeners.wake_all();
             self.changes.send_modify(|changes| *changes += 1);
         }
         Ok(())
@@ -478,18 +472,10 @@ fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
     Ok(serde_json::from_slice(state)?)
 }
 
-/// Refuses a format level (a version of the data format) that this release does not know. Otherwise this release would
-/// misread the data, or lose the parts that it cannot read.
-fn check_level(level: u32) -> io::Result<()> {
-    if level <= FORMAT_LEVEL {
-        return Ok(());
-    }
-    Err(too_new(&format!("its format has level {level}, and this release reads {FORMAT_LEVEL}")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sessions::FORMAT_LEVEL;
 
     #[test]
     fn what_a_newer_release_wrote_is_refused_with_what_to_do() {

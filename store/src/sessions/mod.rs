@@ -8,7 +8,9 @@
 //! Invariant: the acknowledged offset of a consumer never decreases, unless a user sets it back ([`Sessions::rewind`]).
 
 mod expiry;
+mod levels;
 mod metadata;
+mod states;
 mod topics;
 
 use std::collections::{BTreeMap, HashMap};
@@ -26,11 +28,12 @@ use crate::replication::{Group, Proposal, ProposeError};
 use crate::stamp::Stamp;
 
 pub use expiry::{Expiry, Overdue};
-pub use metadata::{
-    BrokerInfo, FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_QUEUES,
-    MetaCommand, MetadataMachine, Standing,
+pub use levels::{
+    FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_QUEUES, LEVEL_STATES,
 };
-pub use topics::{Deleted, NOTES_MAX, TopicChange};
+pub use metadata::{BrokerInfo, MetaCommand, MetadataMachine, Standing};
+pub use states::{ClientState, Holder, STATES_BYTES_MAX, StateChange, Will};
+pub use topics::{Deleted, NOTES_MAX, TopicChange, TopicRegistry};
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
 /// limit, a client that keeps registering new consumer ids could fill the memory and the disk.

@@ -61,6 +61,11 @@ impl TopicRegistry {
         self.0.is_empty()
     }
 
+    /// Returns the number of topics that have notes.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns the topics that were created, and not deleted since.
     pub fn created(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, notes)| notes.is_created).map(|(name, _)| name.as_str())

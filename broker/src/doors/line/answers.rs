@@ -18,7 +18,7 @@ use super::intake::{Queued, Work};
 use super::listing::{self, FetchRequest, ListingError};
 use super::outbox::Outbox;
 use super::refusal;
-use super::run::{ProducedRun, RunText, Slot, too_old};
+use super::run::{ProducedRun, RunText, Slot, early, too_old};
 use super::worker::Worker;
 use crate::doors::shared::Subscriber;
 use crate::places::Place;
@@ -285,6 +285,7 @@ impl Answers {
                                 }
                             }
                             Some(Outcome::TooOld(upto)) => self.refuse(too_old(upto)),
+                            Some(Outcome::Early(next)) => self.refuse(early(next)),
                             None => self.refuse(no_answer()),
                         },
                         Some(Err(error)) => self.refuse(error.clone()),

@@ -176,3 +176,9 @@ pub(super) fn too_old(upto: u64) -> WireError {
         "the cluster no longer knows this producer's sequences up to {upto}, so this record may be a repeat: send new records with higher sequences, or register with an id that no other producer uses"
     ))
 }
+
+/// Returns the error for a record that would leave a gap in the sequence numbers of its producer.
+pub(super) fn early(next: u64) -> WireError {
+    ErrorCode::BadSequence
+        .with(&format!("this producer may not skip a sequence: send {next} first"))
+}

@@ -1,14 +1,20 @@
-//! Shows the parts of the metadata that users list: the registry of topics, and the persistent consumers.
+//! Shows the parts of the metadata that users list: topics, saved states and persistent consumers.
 
 use aklight_common::Offset;
 
 use super::MetadataMachine;
+use crate::sessions::states::StateTable;
 use crate::sessions::topics::TopicRegistry;
 
 impl MetadataMachine {
     /// Calls `look` with the created and the deleted topics. No command is applied meanwhile, so it must be short.
     pub fn topics<T>(&self, look: impl FnOnce(&TopicRegistry) -> T) -> T {
         look(&self.state.read().topics)
+    }
+
+    /// Calls `look` with the saved states of clients. No command is applied meanwhile, so it must be short.
+    pub fn states<T>(&self, look: impl FnOnce(&StateTable) -> T) -> T {
+        look(&self.state.read().states)
     }
 
     /// Returns all persistent consumers with their positions, ordered by id.

@@ -191,7 +191,7 @@ impl Streaming {
         events.begin_read();
         let lines = &shared.streams.lines;
         let mut take = |due: &Due<'_>, batch: &Batch| events.take(due, batch, store, lines);
-        match store.push_watched(live, watch, &mut take) {
+        match store.push_watched(live, std::slice::from_mut(watch), &mut take) {
             Ok(pushed) => {
                 events.end_read(live);
                 for gap in &pushed.gaps {

@@ -1,0 +1,98 @@
+//! The settings of the doors for Kafka and MQTT. Both are closed unless they are given an address.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+use clap::Args;
+
+use super::security::host_of;
+
+/// The settings for Kafka and MQTT clients.
+#[derive(Debug, Clone, Default, Args)]
+pub struct DoorArgs {
+    /// Where Kafka clients connect, usually 127.0.0.1:9092; several addresses serve several networks [default: nowhere]
+    #[arg(long, env = "AKLIGHT_KAFKA_LISTEN", value_name = "ADDR,…")]
+    pub kafka_listen: Option<String>,
+
+    /// For each address of --kafka-listen, the host:port at which its clients reach this broker [default: the host of
+    /// --advertise or of the address, and its port]
+    #[arg(long, env = "AKLIGHT_KAFKA_ADVERTISE", value_name = "HOST:PORT,…")]
+    pub kafka_advertise: Option<String>,
+
+    /// Where MQTT clients connect, usually 127.0.0.1:1883 [default: nowhere]
+    #[arg(long, env = "AKLIGHT_MQTT_LISTEN", value_name = "ADDR,…")]
+    pub mqtt_listen: Option<String>,
+
+    /// The longest keep-alive that a client of MQTT 5 may use, in seconds; 0 lets clients choose
+    #[arg(long, env = "AKLIGHT_MQTT_MAX_KEEPALIVE", default_value_t = 0, value_name = "SECONDS")]
+    pub mqtt_max_keepalive: u16,
+}
+
+/// The checked settings for Kafka and MQTT clients.
+#[derive(Debug, Clone, Default)]
+pub struct DoorConfig {
+    /// The addresses that Kafka clients connect to.
+    pub kafka: Vec<SocketAddr>,
+    /// The `host:port` that clients are told for each of them. The list is empty if the user has named none.
+    pub kafka_advertise: Vec<String>,
+    /// The addresses that MQTT clients connect to.
+    pub mqtt: Vec<SocketAddr>,
+    /// The longest keep-alive of MQTT 5 in seconds, or 0 if there is no limit.
+    pub mqtt_keep_alive_max: u16,
+}
+
+impl DoorArgs {
+    /// Checks the settings, and adds their mistakes to `wrong`.
+    pub fn resolve(&self, wrong: &mut Vec<String>) -> DoorConfig {
+        let mut addresses =
+            |flag, list| items(list).filter_map(|it| address(flag, it, wrong)).collect();
+        let kafka: Vec<_> = addresses("--kafka-listen", self.kafka_listen.as_deref());
+        let mqtt = addresses("--mqtt-listen", self.mqtt_listen.as_deref());
+        let named: Vec<_> = items(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
+        if !named.is_empty() && named.len() != items(self.kafka_listen.as_deref()).count() {
+            wrong.push(
+                "--kafka-advertise needs one HOST:PORT for each address of --kafka-listen"
+                    .to_owned(),
+            );
+        }
+        for place in &named {
+            let has_port = place
+                .rsplit_once(':')
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok_and(|it| it > 0));
+            let host = host_of(place);
+            if !has_port
+                || host.is_empty()
+                || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+            {
+                wrong.push(format!(
+                    "--kafka-advertise {place}: clients cannot connect to that; write the name and the port under which they reach this broker, as in localhost:9092"
+                ));
+            }
+        }
+        DoorConfig {
+            kafka,
+            kafka_advertise: named,
+            mqtt,
+            mqtt_keep_alive_max: self.mqtt_max_keepalive,
+        }
+    }
+}
+
+fn items(list: Option<&str>) -> impl Iterator<Item = &str> {
+    list.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Returns the address for `HOST:PORT`, or adds the mistake to `wrong`.
+pub(super) fn address(flag: &str, text: &str, wrong: &mut Vec<String>) -> Option<SocketAddr> {
+    match text.to_socket_addrs().map(|mut found| found.next()) {
+        Ok(Some(address)) => Some(address),
+        Ok(None) => {
+            wrong.push(format!("{flag} {text}: the name has no address"));
+            None
+        }
+        Err(error) => {
+            let port = text.parse::<u16>().unwrap_or(7000);
+            wrong.push(format!("{flag} {text}: {error}; write HOST:PORT, as in 127.0.0.1:{port}"));
+            None
+        }
+    }
+}

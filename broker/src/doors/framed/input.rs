@@ -1,0 +1,122 @@
+//! Cuts frames from the bytes of a connection.
+//!
+//! The buffer is small while the client sends little. A large frame needs a share of the door's memory budget, and
+//! must arrive within a time limit, so that a slow client cannot keep that share.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::LOGIN_BYTES_MAX;
+
+/// The size of a read from an idle connection, in bytes.
+const READ_BYTES_MIN: usize = 256;
+
+/// The size of a read from a busy connection, in bytes. A longer frame counts as large.
+const READ_BYTES_MAX: usize = 64 << 10;
+
+/// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed to tell.
+pub type Length = fn(&[u8]) -> io::Result<Option<usize>>;
+
+/// A whole frame, with its length field.
+pub struct Frame {
+    pub bytes: Bytes,
+    _share: Option<OwnedSemaphorePermit>,
+}
+
+/// The reading half of a connection.
+pub struct Input {
+    /// The maximum length of a frame. A longer one is an error of the kind [`io::ErrorKind::FileTooLarge`].
+    pub bytes_max: usize,
+    reading: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    buffer: BytesMut,
+    length: Length,
+    read_bytes: usize,
+    budget: Arc<Semaphore>,
+    patience: Duration,
+    /// The share of the large frame that is being read, and the time by which it must be complete.
+    large: Option<(OwnedSemaphorePermit, Instant)>,
+}
+
+impl Input {
+    pub(super) fn new(
+        reading: Box<dyn AsyncRead + Send + Sync + Unpin>,
+        length: Length,
+        budget: Arc<Semaphore>,
+        patience: Duration,
+    ) -> Self {
+        let (bytes_max, read_bytes) = (LOGIN_BYTES_MAX, READ_BYTES_MIN);
+        let buffer = BytesMut::new();
+        Self { bytes_max, reading, buffer, length, read_bytes, budget, patience, large: None }
+    }
+
+    fn wanted(&self) -> io::Result<Option<usize>> {
+        match (self.length)(&self.buffer)? {
+            Some(length) if length > self.bytes_max => Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                format!("a frame of {length} bytes is longer than the limit of {}", self.bytes_max),
+            )),
+            length => Ok(length),
+        }
+    }
+
+    /// Returns the next frame if it was read already. If its length is not valid, [`Self::next`] reports that.
+    pub fn buffered(&mut self) -> Option<Frame> {
+        let length = self.wanted().ok()?.filter(|length| *length <= self.buffer.len())?;
+        let bytes = self.buffer.split_to(length).freeze();
+        let share = self.large.take().map(|(share, _)| share);
+        if share.is_some() {
+            // The rest would keep the memory of the large frame.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        Some(Frame { bytes, _share: share })
+    }
+
+    /// Reads until the client closes the connection. If a socket is closed with unread input, the kernel may drop the
+    /// last bytes for the client.
+    ///
+    /// # Errors
+    /// When the connection breaks.
+    pub async fn discard(&mut self) -> io::Result<()> {
+        tokio::io::copy(&mut self.reading, &mut tokio::io::sink()).await.map(drop)
+    }
+
+    /// Waits for the next frame.
+    ///
+    /// # Errors
+    /// When the client has left, or the frame is too long or too slow.
+    pub async fn next(&mut self) -> io::Result<Frame> {
+        loop {
+            if let Some(frame) = self.buffered() {
+                return Ok(frame);
+            }
+            let wanted = self.wanted()?.unwrap_or_default();
+            // A length alone takes no share, because it costs a client nothing to send one.
+            if self.buffer.len() >= READ_BYTES_MAX && self.large.is_none() {
+                let bytes = u32::try_from(wanted).map_err(io::Error::other)?;
+                let share = self.budget.clone().acquire_many_owned(bytes).await;
+                self.large =
+                    Some((share.map_err(io::Error::other)?, Instant::now() + self.patience));
+            }
+            if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
+                self.buffer = BytesMut::new();
+            }
+            let missing = wanted.saturating_sub(self.buffer.len());
+            self.buffer.reserve(if self.large.is_some() { missing } else { self.read_bytes });
+            let read = self.reading.read_buf(&mut self.buffer);
+            let read = match self.large {
+                Some((_, until)) => timeout_at(until, read).await??,
+                None => read.await?,
+            };
+            if read == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.read_bytes = read.saturating_mul(4).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Writes the bytes that wait for a client. A client that takes no byte for too long is cut off.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, timeout_at};
+
+/// The writing half of a connection.
+pub struct Output {
+    /// The bytes for the client. The caller may append to them.
+    pub bytes: Vec<u8>,
+    /// The number of bytes at the beginning of `bytes` that are written.
+    written: usize,
+    writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
+    stalled_max: Duration,
+    /// The time by which the client must take more bytes, while some wait.
+    until: Option<Instant>,
+}
+
+impl Output {
+    pub(super) fn new(
+        writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
+        stalled_max: Duration,
+    ) -> Self {
+        Self { bytes: Vec::new(), written: 0, writing, stalled_max, until: None }
+    }
+
+    /// Writes all bytes, and frees their memory.
+    ///
+    /// # Errors
+    /// When the client has left, or does not read ([`io::ErrorKind::TimedOut`]).
+    pub async fn send(&mut self) -> io::Result<()> {
+        loop {
+            let until = *self.until.get_or_insert_with(|| Instant::now() + self.stalled_max);
+            let rest = &self.bytes[self.written..];
+            if rest.is_empty() {
+                // TLS keeps the bytes that the socket has not taken until it is flushed.
+                timeout_at(until, self.writing.flush()).await??;
+                (self.bytes, self.written, self.until) = (Vec::new(), 0, None);
+                return Ok(());
+            }
+            match timeout_at(until, self.writing.write(rest)).await?? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                bytes => (self.written, self.until) = (self.written + bytes, None),
+            }
+        }
+    }
+
+    /// Writes one message. No other bytes may wait.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub async fn send_only(&mut self, bytes: Vec<u8>) -> io::Result<()> {
+        self.bytes = bytes;
+        self.send().await
+    }
+
+    /// Writes all bytes, and ends the output.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub async fn close(&mut self) -> io::Result<()> {
+        self.send().await?;
+        self.writing.shutdown().await
+    }
+}

@@ -1,0 +1,262 @@
+//! Kafka's record batches (magic number 2), and their records as ours.
+//!
+//! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. Two
+//! headers keep what our records cannot say otherwise: [`EMPTY_KEY`] and [`NULL_HEADER`]. Kafka clients never see them.
+
+use std::borrow::Cow;
+
+use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
+use aklight_common::record::{ExtrasBuf, Stored, put_varint};
+
+use super::code::{
+    CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE, Refusal, UNSUPPORTED_FOR_MESSAGE_FORMAT,
+};
+use super::unpack::unpack;
+use super::wire::Reader;
+
+/// The header of a record whose key is empty, but not null.
+pub const EMPTY_KEY: &str = "aklight.empty-key";
+
+/// The header that stands for a header with a null value. Its value is the name of that header.
+pub const NULL_HEADER: &str = "aklight.null";
+
+/// The header that names the topic of a record that is read through a pattern.
+pub const TOPIC_HEADER: &str = "aklight.topic";
+
+/// The size of a batch before its records, and the positions of some fields there, in bytes.
+const HEAD_BYTES: usize = 61;
+const MAGIC_AT: usize = 16;
+const CHECKED_FROM: usize = 21;
+
+/// Bits of a batch's attributes.
+const CODEC: i16 = 0b111;
+const LOG_APPEND_TIME: i16 = 1 << 3;
+const TRANSACTION: i16 = 0b11 << 4;
+
+/// The producer of a batch, if it is idempotent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Producer {
+    /// The id that InitProducerId has returned.
+    pub id: i64,
+    /// The epoch. A new one starts the sequence numbers again.
+    pub epoch: i16,
+    /// The number of the batch's first record, from 0.
+    pub sequence: i32,
+}
+
+/// A batch that a producer has sent.
+#[derive(Debug)]
+pub struct Batch<'a> {
+    /// The producer, if it is idempotent.
+    pub producer: Option<Producer>,
+    /// The number of records, at least 1.
+    pub count: u32,
+    records: Cow<'a, [u8]>,
+}
+
+/// A record of a batch.
+#[derive(Debug)]
+pub struct Entry<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// The value.
+    pub payload: &'a [u8],
+    /// The headers.
+    pub extras: ExtrasBuf,
+}
+
+fn invalid(text: &str) -> Refusal {
+    Refusal::new(INVALID_RECORD, text)
+}
+
+fn malformed() -> Refusal {
+    invalid("the records of a partition must be one complete batch")
+}
+
+impl<'a> Batch<'a> {
+    /// Checks and decompresses a batch, to at most `bytes_max` bytes.
+    ///
+    /// # Errors
+    /// When the bytes are not one valid batch, or it belongs to a transaction.
+    pub fn read(bytes: &'a [u8], bytes_max: usize) -> Result<Self, Refusal> {
+        if bytes.get(MAGIC_AT).is_some_and(|magic| *magic != 2) {
+            let text = "these records have the format of Kafka 0.10 or older: set the client's Kafka version to 0.11 or later";
+            return Err(Refusal::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
+        }
+        let mut r = Reader { rest: bytes, version: 0 };
+        let mut head = || {
+            let (_offset, length, _epoch, _magic, crc) =
+                (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
+            let (attributes, _last_offset_and_times) = (r.i16()?, r.take(20)?);
+            let producer = Producer { id: r.i64()?, epoch: r.i16()?, sequence: r.i32()? };
+            let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
+            (usize::try_from(length) == Ok(bytes.len() - 12))
+                .then_some((crc, attributes, producer, count))
+        };
+        let (crc, attributes, producer, count) = head().ok_or_else(malformed)?;
+        if crc32c::crc32c(&bytes[CHECKED_FROM..]) != crc.cast_unsigned() {
+            return Err(Refusal::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
+        }
+        if attributes & TRANSACTION != 0 {
+            return Err(Refusal::of_transaction());
+        }
+        let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
+        Ok(Self { producer, count, records: unpack(attributes & CODEC, r.rest, bytes_max)? })
+    }
+
+    /// Returns the size of the records without compression, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Calls `take` with each record.
+    ///
+    /// # Errors
+    /// When a record is not valid or too large, or `take` fails.
+    pub fn for_each(
+        &self,
+        mut take: impl FnMut(&Entry<'_>) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let mut r = Reader { rest: &self.records, version: 0 };
+        for _ in 0..self.count {
+            let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
+            if rest.len() > LINE_BYTES_MAX {
+                let text = format!("a record has at most {LINE_BYTES_MAX} bytes");
+                return Err(Refusal::new(MESSAGE_TOO_LARGE, text));
+            }
+            take(&entry(Reader { rest, version: 0 }).ok_or_else(malformed)??)?;
+        }
+        if r.rest.is_empty() { Ok(()) } else { Err(malformed()) }
+    }
+}
+
+#[inline]
+fn entry(mut r: Reader<'_>) -> Option<Result<Entry<'_>, Refusal>> {
+    let (_attributes, _time, _offset) = (r.i8()?, r.varint()?, r.varint()?);
+    let (key, payload, headers) = (r.var_bytes()?, r.var_bytes()?, r.varint()?);
+    let mut extras = ExtrasBuf::default();
+    let has_empty_key = key.is_some_and(<[u8]>::is_empty);
+    if has_empty_key {
+        extras.push(EMPTY_KEY, b"");
+    }
+    if headers.saturating_add(has_empty_key.into()) > HEADERS_MAX as i64 {
+        return Some(Err(invalid(&format!("a record has at most {HEADERS_MAX} headers"))));
+    }
+    for _ in 0..headers {
+        let (name, value) = (r.var_bytes()??, r.var_bytes()?);
+        let name = std::str::from_utf8(name).ok();
+        match (name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())), value) {
+            (Some(name), Some(value)) => extras.push(name, value),
+            (Some(name), None) => extras.push(NULL_HEADER, name.as_bytes()),
+            (None, _) => {
+                let text =
+                    format!("the name of a header is text of 1 to {HEADER_NAME_BYTES_MAX} bytes");
+                return Some(Err(invalid(&text)));
+            }
+        }
+    }
+    extras.set_nulls(false, payload.is_none());
+    Some(Ok(Entry { key: key.unwrap_or_default(), payload: payload.unwrap_or_default(), extras }))
+}
+
+/// Appends records to a buffer as batches. All records of a batch have one timestamp, because it is the broker's time.
+/// So a new batch begins with each millisecond.
+#[derive(Debug, Default)]
+pub struct Batches {
+    /// The producer to name in the batches. Only a client sets it.
+    pub producer: Option<Producer>,
+    open: Option<Open>,
+    record: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Open {
+    at: usize,
+    first: u64,
+    last: u64,
+    time_ms: u64,
+    count: u32,
+}
+
+#[inline]
+fn put_length(out: &mut Vec<u8>, length: usize) {
+    put_varint(out, 2 * length as u64);
+}
+
+#[inline]
+fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
+    // In zigzag encoding, 1 stands for the length -1.
+    put_varint(out, bytes.map_or(1, |bytes| 2 * bytes.len() as u64));
+    out.extend_from_slice(bytes.unwrap_or_default());
+}
+
+impl Batches {
+    /// Appends a record. Offsets must rise. If `names_topic` is set, the record gets the header [`TOPIC_HEADER`].
+    #[inline]
+    pub fn push(
+        &mut self,
+        out: &mut Vec<u8>,
+        offset: u64,
+        record: &Stored<'_, &[u8]>,
+        names_topic: bool,
+    ) {
+        let time_ms = record.time_us / 1000;
+        let fits = |open: &Open| open.time_ms == time_ms && offset - open.first < i32::MAX as u64;
+        if !self.open.as_ref().is_some_and(fits) {
+            self.close(out);
+        }
+        let open = self.open.get_or_insert_with(|| {
+            out.resize(out.len() + HEAD_BYTES, 0);
+            Open { at: out.len() - HEAD_BYTES, first: offset, last: offset, time_ms, count: 0 }
+        });
+        (open.last, open.count) = (offset, open.count + 1);
+        let (bytes, extras) = (&mut self.record, record.extras);
+        bytes.clear();
+        bytes.extend_from_slice(&[0, 0]);
+        put_varint(bytes, 2 * (offset - open.first));
+        let has_key = !record.key.is_empty() || extras.header(EMPTY_KEY).is_some();
+        put_nullable(bytes, has_key.then_some(record.key));
+        put_nullable(bytes, (!extras.has_null_payload()).then_some(record.payload));
+        // A record may have been read through a pattern before it was written to this topic.
+        let is_shown = |name: &str| name != EMPTY_KEY && !(names_topic && name == TOPIC_HEADER);
+        let headers = || extras.headers().filter(|(name, _)| is_shown(name));
+        put_length(bytes, headers().count() + usize::from(names_topic));
+        for (name, value) in headers().chain(names_topic.then_some((TOPIC_HEADER, record.topic))) {
+            let is_null = name == NULL_HEADER && std::str::from_utf8(value).is_ok();
+            put_nullable(bytes, Some(if is_null { value } else { name.as_bytes() }));
+            put_nullable(bytes, (!is_null).then_some(value));
+        }
+        put_length(out, bytes.len());
+        out.extend_from_slice(bytes);
+    }
+
+    /// Completes the last batch.
+    pub fn close(&mut self, out: &mut [u8]) {
+        let Some(Open { at, first, last, time_ms, count }) = self.open.take() else { return };
+        let batch = &mut out[at..];
+        let producer = self.producer.unwrap_or(Producer { id: -1, epoch: -1, sequence: -1 });
+        let fields: [&[u8]; 13] = [
+            &first.to_be_bytes(),
+            &(batch.len() as u32 - 12).to_be_bytes(),
+            &(-1_i32).to_be_bytes(),
+            &[2],
+            &[0; 4],
+            &LOG_APPEND_TIME.to_be_bytes(),
+            &((last - first) as u32).to_be_bytes(),
+            &time_ms.to_be_bytes(),
+            &time_ms.to_be_bytes(),
+            &producer.id.to_be_bytes(),
+            &producer.epoch.to_be_bytes(),
+            &producer.sequence.to_be_bytes(),
+            &count.to_be_bytes(),
+        ];
+        let mut filled = 0;
+        for field in fields {
+            batch[filled..filled + field.len()].copy_from_slice(field);
+            filled += field.len();
+        }
+        let crc = crc32c::crc32c(&batch[CHECKED_FROM..]);
+        batch[CHECKED_FROM - 4..CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
+    }
+}

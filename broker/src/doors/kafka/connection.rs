@@ -1,0 +1,215 @@
+//! Serves one Kafka connection.
+//!
+//! ```text
+//! socket ─▶ read ─▶ queue of `Work` ─▶ answer ─▶ socket
+//! ```
+//!
+//! `read` passes records to their partitions at once, and queues all other requests. `answer` takes one item after
+//! another, so responses keep the order of the requests. Both end when the client leaves.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+
+use super::code::DUPLICATE_SEQUENCE_NUMBER;
+use super::door::{Client, KafkaDoor};
+use super::fetch::{self, Fetching};
+use super::login::{self, decode, response, send};
+use super::produce::{self, Produced};
+use super::request::{Header, Request};
+use super::wire::{Out, length};
+use super::{groups, offsets, topics};
+use crate::doors::framed::{Frame, Input, LOGIN_WAIT, Link, Output};
+
+/// The maximum length of a request in bytes. Clients send at most 1 MiB unless they are told otherwise.
+const REQUEST_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum number of requests that wait for their response, and the memory that they may take, in bytes. One larger
+/// request may wait alone.
+const WORK_MAX: usize = 256;
+const WORK_BYTES_MAX: usize = 2 << 20;
+
+/// An upper bound for the memory that one partition of a waiting Produce request takes, in bytes.
+const ITEM_BYTES: usize = 512;
+
+/// How long the queued requests of a client that has left are still carried out. It may have committed an offset.
+const LAST_WORK: Duration = Duration::from_secs(1);
+
+enum Work {
+    /// Records that are on their way, the beginning of their response, and whether the client expects it.
+    Produced(Produced, Out, bool),
+    Other(Bytes),
+}
+
+/// Work with its share of the connection's memory.
+type Queued = (Work, OwnedSemaphorePermit);
+
+/// Serves one client, which has connected to the listener with this number.
+///
+/// # Errors
+/// When the client has left, was refused, or has broken the protocol.
+pub async fn converse(link: Link, door: Arc<KafkaDoor>, listener: usize) -> io::Result<()> {
+    let (place, store) = (link.place.clone(), door.common.store.clone());
+    let (mut input, mut output) = door.common.open(link, length);
+    let mut login_wait = LOGIN_WAIT;
+    if store.gate().is_open() {
+        (input.bytes_max, login_wait) = (REQUEST_BYTES_MAX, Duration::MAX);
+    }
+    let admitting =
+        timeout(login_wait, login::admit(&door.common, place.from(), &mut input, &mut output));
+    let Some(Ok(admitted)) = store.stopping().run_until_cancelled(Box::pin(admitting)).await else {
+        return Ok(());
+    };
+    let ((access, _counted), first) = admitted?;
+    place.serve(true);
+    input.bytes_max = REQUEST_BYTES_MAX;
+    let client = Client {
+        door,
+        access,
+        listener,
+        host: place.from().to_string(),
+        firsts: Default::default(),
+    };
+    let (queue, work) = mpsc::channel(WORK_MAX);
+    let reading = async {
+        // When the broker stops, the requests that were read are still answered.
+        let Some(left) =
+            store.stopping().run_until_cancelled(read(&client, input, first, queue)).await
+        else {
+            return std::future::pending().await;
+        };
+        if left.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
+            sleep(LAST_WORK).await;
+        }
+        left
+    };
+    tokio::select! {
+        read = reading => read,
+        answered = Box::pin(answer(&client, work, output)) => answered,
+        _ = client.access.caller().revoked() => Ok(()),
+    }
+}
+
+async fn read(
+    client: &Client,
+    mut input: Input,
+    mut first: Option<Frame>,
+    queue: mpsc::Sender<Queued>,
+) -> io::Result<()> {
+    let (caller, memory) = (client.access.caller(), Arc::new(Semaphore::new(WORK_BYTES_MAX)));
+    loop {
+        let frame = match first.take() {
+            Some(frame) => frame,
+            None => input.next().await?,
+        };
+        client.door.common.store.stats().bytes_received.inc_by(frame.bytes.len() as u64);
+        let (header, request) = decode(&frame.bytes)?;
+        let bytes = match &request {
+            Request::Produce { topics, .. } => {
+                request.items() * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>()
+            }
+            _ => frame.bytes.len(),
+        };
+        let share = memory.clone().acquire_many_owned(bytes.min(WORK_BYTES_MAX) as u32).await;
+        let (share, room) =
+            (share.map_err(io::Error::other)?, queue.reserve().await.map_err(io::Error::other)?);
+        let mut sent = frame.bytes.len();
+        if let Request::Produce { is_transactional, acks, topics } = request {
+            let produced = produce::begin(client, (is_transactional, acks), topics).await;
+            sent = sent.max(produced.bytes);
+            room.send((Work::Produced(produced, response(header), acks != 0), share));
+        } else {
+            room.send((Work::Other(frame.bytes.clone()), share));
+        }
+        drop(frame);
+        caller.pace(1, sent as u64).await;
+    }
+}
+
+async fn answer(
+    client: &Client,
+    mut work: mpsc::Receiver<Queued>,
+    mut output: Output,
+) -> io::Result<()> {
+    let mut fetching = Fetching::default();
+    while let Some((work, _share)) = work.recv().await {
+        match work {
+            Work::Produced(produced, mut out, is_expected) => {
+                let refusal = produced.answer(client, &mut out).await;
+                let refusal = refusal.filter(|refusal| refusal.code != DUPLICATE_SEQUENCE_NUMBER);
+                client.door.common.store.stats().commands_refused.inc_by(refusal.is_some().into());
+                match refusal {
+                    _ if is_expected => send(&mut output, out).await?,
+                    // With acks=0, closing the connection is the only way to report an error.
+                    Some(refusal) => {
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));
+                    }
+                    None => {}
+                }
+            }
+            // A client would stay with a broker that is cut off, and wait for records. So it is sent to the others.
+            Work::Other(_) if !client.access.hears_majority() => break,
+            Work::Other(frame) => {
+                let (header, request) = decode(&frame)?;
+                let mut out = response(header);
+                let _share = match request {
+                    Request::Fetch(fetch) => fetching.fetch(client, fetch, &mut out).await,
+                    other => {
+                        Box::pin(respond(client, header, other, &mut out)).await.map(|()| None)?
+                    }
+                };
+                send(&mut output, out).await?;
+            }
+        }
+    }
+    output.close().await
+}
+
+async fn respond(
+    client: &Client,
+    header: Header<'_>,
+    request: Request<'_>,
+    out: &mut Out,
+) -> io::Result<()> {
+    match request {
+        Request::ListOffsets(asked) => fetch::list_offsets(client, asked, out).await,
+        Request::OffsetForLeaderEpoch(asked) => fetch::end_of_epoch(client, asked, out).await,
+        Request::Metadata { names, creates } => topics::metadata(client, names, creates, out).await,
+        Request::CreateTopics { names, only_validates } => {
+            topics::create(client, names, only_validates, out).await
+        }
+        Request::DeleteTopics(names) => topics::delete(client, names, out).await,
+        Request::DescribeConfigs(resources) => topics::configs(client, resources, out),
+        Request::OffsetCommit(who, asked) => offsets::commit(client, who, asked, out).await,
+        Request::OffsetFetch(group, asked) => offsets::fetch(client, group, asked, out).await,
+        Request::FindCoordinator { is_transactional } => {
+            groups::find_coordinator(client, is_transactional, out)
+        }
+        Request::JoinGroup(join) => groups::join(client, header.client_id, join, out).await,
+        Request::SyncGroup(who, assignments) => groups::sync(client, who, assignments, out).await,
+        Request::Heartbeat(who) => groups::heartbeat(client, who, out).await,
+        Request::LeaveGroup(group, members) => groups::leave(client, group, members, out).await,
+        Request::ListGroups => groups::list(client, out),
+        Request::DescribeGroups(ids) => groups::describe(client, ids, out),
+        Request::DeleteGroups(ids) => groups::delete(client, ids, out).await,
+        Request::InitProducerId { is_transactional } => {
+            produce::init_producer(is_transactional, out)
+        }
+        Request::ApiVersions { is_known } => login::api_versions(is_known, out),
+        // Produce and Fetch are answered by the caller.
+        Request::Produce { .. }
+        | Request::Fetch(_)
+        | Request::SaslHandshake(_)
+        | Request::SaslAuthenticate(_) => {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "it tried to log in after other requests",
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! The state that all Kafka connections share, and what a request knows about its client.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use aklight_common::{BrokerId, PartitionId};
+use aklight_store::{Access, Store};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::coordinator::Coordinator;
+use crate::config::{Limits, host_of};
+use crate::doors::framed::Common;
+
+/// The memory that all connections may use for large answers to Fetch, in bytes.
+const ANSWERS_BYTES: usize = 128 << 20;
+
+/// The number of Produce requests that may be unpacked at once. A small one can take 48 MiB until the store has it.
+const UNPACKING_MAX: usize = 8;
+
+/// The state that all Kafka connections share.
+pub struct KafkaDoor {
+    pub(super) common: Common,
+    pub(super) coordinator: Coordinator,
+    pub(super) answers: Arc<Semaphore>,
+    pub(super) unpacking: Semaphore,
+    /// The address that clients are told for each listener of this broker.
+    advertised: Vec<String>,
+}
+
+impl KafkaDoor {
+    /// Creates the door. `advertised` holds a `host:port` for each listener.
+    #[must_use]
+    pub fn new(store: Arc<Store>, limits: Limits, advertised: Vec<String>) -> Arc<Self> {
+        let (common, answers) =
+            (Common::new(store, limits), Arc::new(Semaphore::new(ANSWERS_BYTES)));
+        Arc::new(Self {
+            common,
+            coordinator: Coordinator::new(),
+            answers,
+            unpacking: Semaphore::new(UNPACKING_MAX),
+            advertised,
+        })
+    }
+}
+
+/// A client that was admitted.
+pub(super) struct Client {
+    pub(super) door: Arc<KafkaDoor>,
+    pub(super) access: Access,
+    /// The number of the listener that the client has connected to.
+    pub(super) listener: usize,
+    /// The client's IP address.
+    pub(super) host: String,
+    /// For each producer that a partition may have forgotten: the sequence number of the batch that must be stored first.
+    pub(super) firsts: Mutex<HashMap<(String, PartitionId), i32>>,
+}
+
+/// A broker as a client reaches it.
+pub(super) struct Node {
+    pub(super) id: i32,
+    pub(super) host: String,
+    pub(super) port: i32,
+}
+
+pub(super) fn node_id(broker: BrokerId) -> i32 {
+    i32::try_from(broker.0).unwrap_or(i32::MAX)
+}
+
+impl Client {
+    /// Returns the live brokers that serve Kafka clients, in the order of their ids. Each is named by its listener with
+    /// the same number as the client's, so a client outside a container network is told the outside addresses.
+    pub(super) fn nodes(&self) -> Vec<Node> {
+        let me = self.access.broker_and_leader().0;
+        let mut brokers = self.access.kafka_addresses();
+        // The metadata may not have this broker's present addresses yet.
+        brokers.retain(|(id, _)| *id != me);
+        brokers.push((me, self.door.advertised.clone()));
+        brokers.sort_by_key(|(id, _)| *id);
+        let node = |(id, addresses): (BrokerId, Vec<String>)| {
+            let address = addresses.get(self.listener).or(addresses.first())?;
+            let port = address.rsplit_once(':')?.1.parse().ok()?;
+            Some(Node { id: node_id(id), host: host_of(address).to_owned(), port })
+        };
+        brokers.into_iter().filter_map(node).collect()
+    }
+
+    /// Returns the coordinator of all groups: the leader of the metadata, or the first broker that serves Kafka clients
+    /// if the leader does not.
+    pub(super) fn coordinator(&self) -> Option<Node> {
+        let (leader, mut nodes) = (node_id(self.access.broker_and_leader().1?), self.nodes());
+        let nth = nodes.iter().position(|node| node.id == leader).unwrap_or_default();
+        (nth < nodes.len()).then(|| nodes.swap_remove(nth))
+    }
+
+    /// Returns this broker's id.
+    pub(super) fn me(&self) -> i32 {
+        node_id(self.access.broker_and_leader().0)
+    }
+
+    /// Returns the time in Unix milliseconds.
+    pub(super) fn now_ms(&self) -> i64 {
+        (self.access.now_us() / 1000).cast_signed()
+    }
+}

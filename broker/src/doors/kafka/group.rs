@@ -1,0 +1,330 @@
+//! The members of one consumer group, under Kafka's classic protocol. This is a state machine without input or output.
+//!
+//! ```text
+//! stable ──a member joins, leaves or is silent──▶ joining ──all have joined, or time is up──▶ syncing
+//!    ▲                                                                                           │
+//!    └────────────────────────── the leader has sent the assignments ────────────────────────────┘
+//! ```
+//!
+//! The oldest member is the leader. Times are milliseconds on a monotonic clock.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::code::{
+    Code, FENCED_INSTANCE_ID, GROUP_MAX_SIZE_REACHED, ILLEGAL_GENERATION,
+    INCONSISTENT_GROUP_PROTOCOL, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID,
+};
+use super::request::Who;
+
+/// The maximum number of members. Members beyond the number of partitions get no records anyway.
+const MEMBERS_MAX: usize = 1000;
+
+/// Bytes that only the clients interpret. They are saved in base64.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(super) struct Opaque(pub(super) Vec<u8>);
+
+impl TryFrom<String> for Opaque {
+    type Error = base64::DecodeError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        STANDARD.decode(text).map(Self)
+    }
+}
+
+impl From<Opaque> for String {
+    fn from(bytes: Opaque) -> Self {
+        STANDARD.encode(bytes.0)
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) id: String,
+    pub(super) instance: Option<String>,
+    pub(super) client_id: String,
+    pub(super) host: String,
+    pub(super) session_ms: u64,
+    pub(super) rebalance_ms: u64,
+    pub(super) protocols: Vec<(String, Opaque)>,
+    pub(super) assignment: Opaque,
+    #[serde(skip)]
+    pub(super) heard_ms: u64,
+    /// Whether the member has asked to be in the next generation.
+    #[serde(skip)]
+    pub(super) has_joined: bool,
+}
+
+impl Member {
+    /// Returns what the member has said for a protocol, or `None` if it does not support it.
+    pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
+        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, bytes)| &bytes.0[..])
+    }
+
+    /// Returns about how much memory the member takes, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let protocols = self.protocols.iter().map(|(name, bytes)| 64 + name.len() + bytes.0.len());
+        let names = self.client_id.len() + self.instance.as_ref().map_or(0, String::len);
+        // A member counts for more than its size, because it may send a larger subscription later.
+        (32 << 10) + names + protocols.sum::<usize>() + self.assignment.0.len()
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    #[default]
+    Stable,
+    Joining {
+        until_ms: u64,
+    },
+    Syncing {
+        until_ms: u64,
+    },
+}
+
+/// A group. It is saved only when it is stable.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Group {
+    pub(super) generation: i32,
+    /// The last generation that has got assignments.
+    assigned: i32,
+    pub(super) protocol_type: String,
+    pub(super) protocol: String,
+    pub(super) members: Vec<Member>,
+    #[serde(skip)]
+    pub(super) phase: Phase,
+}
+
+impl Group {
+    /// Removes the members whose time is up, and begins the next generation if it is due.
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        self.remove(now_ms, |member| now_ms > member.heard_ms + member.session_ms);
+        match self.phase {
+            Phase::Joining { until_ms } => {
+                self.members.retain(|member| member.has_joined || now_ms < until_ms);
+                if self.members.iter().all(|member| member.has_joined) {
+                    self.begin_generation(now_ms);
+                }
+            }
+            Phase::Syncing { until_ms } if now_ms >= until_ms => {
+                let leader = self.leader().to_owned();
+                self.remove(now_ms, |member| member.id == leader);
+            }
+            _ => {}
+        }
+    }
+
+    fn begin_generation(&mut self, now_ms: u64) {
+        self.generation = self.generation.checked_add(1).unwrap_or(1);
+        let mut names = self.members.iter().take(1).flat_map(|leader| &leader.protocols);
+        let shared =
+            names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
+        self.protocol = shared.map(|(name, _)| name.clone()).unwrap_or_default();
+        for member in &mut self.members {
+            (member.has_joined, member.assignment) = (false, Opaque::default());
+        }
+        let until_ms = self.deadline(now_ms);
+        self.phase =
+            if self.members.is_empty() { Phase::Stable } else { Phase::Syncing { until_ms } };
+    }
+
+    fn deadline(&self, now_ms: u64) -> u64 {
+        now_ms + self.members.iter().map(|member| member.rebalance_ms).max().unwrap_or_default()
+    }
+
+    fn rebalance(&mut self, now_ms: u64) {
+        if !matches!(self.phase, Phase::Joining { .. }) {
+            self.phase = Phase::Joining { until_ms: self.deadline(now_ms) };
+        }
+    }
+
+    /// Removes members. Returns whether there were any.
+    pub(super) fn remove(&mut self, now_ms: u64, is_gone: impl Fn(&Member) -> bool) -> bool {
+        let before = self.members.len();
+        self.members.retain(|member| !is_gone(member));
+        if self.members.len() < before {
+            self.rebalance(now_ms);
+        }
+        self.members.len() < before
+    }
+
+    /// Returns the id of the leader.
+    pub(super) fn leader(&self) -> &str {
+        self.members.first().map_or("", |leader| &leader.id)
+    }
+
+    /// Notes that a member is alive, and returns its position in `members`.
+    pub(super) fn hear(&mut self, who: Who<'_>, now_ms: u64) -> Result<usize, Code> {
+        let Some(nth) = self.members.iter().position(|member| member.id == who.member) else {
+            let is_replaced = who.instance.is_some()
+                && self.members.iter().any(|member| member.instance.as_deref() == who.instance);
+            return Err(if is_replaced { FENCED_INSTANCE_ID } else { UNKNOWN_MEMBER_ID });
+        };
+        self.members[nth].heard_ms = now_ms;
+        Ok(nth)
+    }
+
+    /// Like [`Self::hear`], for a member that must be of the present generation.
+    fn hear_current(&mut self, who: Who<'_>, now_ms: u64) -> Result<usize, Code> {
+        let nth = self.hear(who, now_ms)?;
+        if who.generation == self.generation { Ok(nth) } else { Err(ILLEGAL_GENERATION) }
+    }
+
+    /// Lets a member into the next generation. `who` has no member id if it is new. A new member replaces one with the
+    /// same instance id.
+    pub(super) fn join(
+        &mut self,
+        who: Who<'_>,
+        protocol_type: &str,
+        member: Member,
+        now_ms: u64,
+    ) -> Result<(), Code> {
+        let known = match who.member {
+            "" => self
+                .members
+                .iter()
+                .position(|it| who.instance.is_some() && it.instance == member.instance),
+            _ => Some(self.hear(who, now_ms)?),
+        };
+        let others = || self.members.iter().enumerate().filter(|(nth, _)| Some(*nth) != known);
+        let is_shared = |name: &str| others().all(|(_, other)| other.metadata(name).is_some());
+        if !member.protocols.iter().any(|(name, _)| is_shared(name))
+            || others().count() > 0 && self.protocol_type != protocol_type
+        {
+            return Err(INCONSISTENT_GROUP_PROTOCOL);
+        }
+        let member = Member { heard_ms: now_ms, has_joined: true, ..member };
+        match known {
+            Some(nth) => self.members[nth] = member,
+            None if self.members.len() < MEMBERS_MAX => self.members.push(member),
+            None => return Err(GROUP_MAX_SIZE_REACHED),
+        }
+        protocol_type.clone_into(&mut self.protocol_type);
+        self.rebalance(now_ms);
+        Ok(())
+    }
+
+    /// Takes the assignments if the member is the leader. Returns the member's own, or `None` if it must wait for them.
+    pub(super) fn sync<'a>(
+        &mut self,
+        who: Who<'_>,
+        assignments: impl Iterator<Item = (&'a str, &'a [u8])>,
+        now_ms: u64,
+    ) -> Result<Option<Vec<u8>>, Code> {
+        let nth = self.hear_current(who, now_ms)?;
+        if nth == 0 && matches!(self.phase, Phase::Syncing { .. }) {
+            for (id, bytes) in assignments {
+                if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
+                    member.assignment = Opaque(bytes.to_vec());
+                }
+            }
+            (self.phase, self.assigned) = (Phase::Stable, self.generation);
+        }
+        match self.phase {
+            _ if self.assigned == self.generation => {
+                Ok(Some(self.members[nth].assignment.0.clone()))
+            }
+            Phase::Syncing { .. } => Ok(None),
+            _ => Err(REBALANCE_IN_PROGRESS),
+        }
+    }
+
+    /// Answers a heartbeat.
+    pub(super) fn heartbeat(&mut self, who: Who<'_>, now_ms: u64) -> Result<(), Code> {
+        self.hear_current(who, now_ms)?;
+        if matches!(self.phase, Phase::Joining { .. }) {
+            Err(REBALANCE_IN_PROGRESS)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that a client may commit offsets. One that is no member may do so only if the group has no members.
+    pub(super) fn check_commit(&mut self, who: Who<'_>, now_ms: u64) -> Result<(), Code> {
+        if who.generation < 0 && self.members.is_empty() {
+            return Ok(());
+        }
+        self.hear_current(who, now_ms)?;
+        if matches!(self.phase, Phase::Syncing { .. }) {
+            Err(REBALANCE_IN_PROGRESS)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn who(member: &str, generation: i32) -> Who<'_> {
+        Who { group: "g", generation, member, instance: None }
+    }
+
+    fn join(group: &mut Group, id: &str, protocols: &[&str], now_ms: u64) -> Result<(), Code> {
+        let is_known = group.members.iter().any(|member| member.id == id);
+        let protocols =
+            protocols.iter().map(|name| ((*name).to_owned(), Opaque::default())).collect();
+        let member = Member {
+            id: id.into(),
+            session_ms: 10,
+            rebalance_ms: 30,
+            protocols,
+            ..Member::default()
+        };
+        let joined =
+            group.join(who(if is_known { id } else { "" }, -1), "consumer", member, now_ms);
+        group.tick(now_ms);
+        joined
+    }
+
+    /// Returns a stable group of the members `a` and `b` in generation 2.
+    fn two() -> Group {
+        let mut group = Group::default();
+        join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
+        join(&mut group, "b", &["range"], 0).expect("joins");
+        assert_eq!(group.heartbeat(who("a", 1), 0), Err(REBALANCE_IN_PROGRESS));
+        join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
+        assert_eq!((group.generation, group.leader(), group.protocol.as_str()), (2, "a", "range"));
+        let assignments = [("a", &b"0"[..]), ("b", b"1")].into_iter();
+        assert_eq!(group.sync(who("b", 2), assignments.clone(), 0), Ok(None));
+        assert_eq!(group.check_commit(who("b", 2), 0), Err(REBALANCE_IN_PROGRESS));
+        assert_eq!(group.sync(who("a", 2), assignments.clone(), 0), Ok(Some(b"0".to_vec())));
+        assert_eq!(group.sync(who("b", 2), assignments, 0), Ok(Some(b"1".to_vec())));
+        group
+    }
+
+    #[test]
+    fn a_silent_member_is_removed_and_cannot_commit() {
+        let mut group = two();
+        group.heartbeat(who("b", 2), 8).expect("stable");
+        group.tick(11);
+        assert_eq!(group.check_commit(who("a", 2), 11), Err(UNKNOWN_MEMBER_ID));
+        assert_eq!(group.check_commit(who("b", 2), 11), Ok(()));
+        join(&mut group, "b", &["range"], 12).expect("joins");
+        assert_eq!((group.generation, group.leader()), (3, "b"));
+        assert_eq!(group.check_commit(who("b", 2), 12), Err(ILLEGAL_GENERATION));
+        assert_eq!(group.check_commit(who("", -1), 12), Err(UNKNOWN_MEMBER_ID));
+    }
+
+    #[test]
+    fn a_member_that_is_alive_but_does_not_join_again_is_left_out() {
+        let mut group = two();
+        join(&mut group, "b", &["range"], 0).expect("joins");
+        for now_ms in [9, 18, 27, 30] {
+            assert_eq!(group.generation, 2);
+            ["a", "b"].iter().for_each(|id| _ = group.hear(who(id, 2), now_ms));
+            group.tick(now_ms);
+        }
+        assert_eq!((group.generation, group.leader(), group.members.len()), (3, "b", 1));
+    }
+
+    #[test]
+    fn a_member_without_a_shared_protocol_does_not_disturb_the_group() {
+        let mut group = two();
+        assert_eq!(join(&mut group, "c", &["sticky"], 0), Err(INCONSISTENT_GROUP_PROTOCOL));
+        assert_eq!(group.phase, Phase::Stable);
+    }
+}

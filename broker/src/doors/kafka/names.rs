@@ -1,0 +1,111 @@
+//! Translates between Kafka's topic names and our topics and patterns.
+//!
+//! Kafka allows only letters, digits, `.`, `_` and `-`. So `a/b` is spelled `a.b`, `+` is `_any_`, `#` is `_all_`, and
+//! any other byte is `_xHH_`. A name that contains `/`, `+` or `#` is taken as it is.
+
+use std::fmt::Write as _;
+
+use aklight_common::Pattern;
+
+use super::code::{INVALID_TOPIC, Refusal};
+
+/// The maximum length of a name that Kafka's clients accept, in bytes.
+pub(super) const NAME_BYTES_MAX: usize = 249;
+
+const WILDCARDS: [(&str, &str); 2] = [("+", "_any_"), ("#", "_all_")];
+
+/// Returns the topic or pattern that a client means.
+pub(super) fn pattern_of(name: &str) -> Result<Pattern, Refusal> {
+    let invalid = |why: &dyn std::fmt::Display| Refusal::new(INVALID_TOPIC, why.to_string());
+    if name.contains(['/', '+', '#']) {
+        return Pattern::new(name).map_err(|error| invalid(&error));
+    }
+    let mut text = Vec::with_capacity(name.len() + 1);
+    for level in name.split('.') {
+        let wildcard = WILDCARDS.iter().find(|(_, spelled)| *spelled == level);
+        let mut rest = wildcard.map_or(level, |(sign, _)| sign).as_bytes();
+        while let Some(first) = rest.first() {
+            let (byte, length) = escaped(rest).map_or((*first, 1), |byte| (byte, 5));
+            text.push(byte);
+            rest = &rest[length..];
+        }
+        text.push(b'/');
+    }
+    text.pop();
+    let text = std::str::from_utf8(&text).map_err(|error| invalid(&error))?;
+    Pattern::new(text).map_err(|error| invalid(&error))
+}
+
+/// Returns the byte for which the beginning of a text stands, if it has the form `_xHH_`.
+fn escaped(text: &[u8]) -> Option<u8> {
+    let [b'_', b'x', high, low, b'_', ..] = text else { return None };
+    let digit = |digit: &u8| char::from(*digit).to_digit(16);
+    u8::try_from(digit(high)? * 16 + digit(low)?).ok()
+}
+
+/// Returns the name of a topic or pattern that every Kafka client accepts.
+pub(super) fn name_of(pattern: &str) -> String {
+    let mut name = String::with_capacity(pattern.len() + 1);
+    for level in pattern.split('/') {
+        if let Some((_, spelled)) = WILDCARDS.iter().find(|(sign, _)| *sign == level) {
+            name.push_str(spelled);
+        } else {
+            put_level(&mut name, level);
+        }
+        name.push('.');
+    }
+    name.pop();
+    name
+}
+
+fn put_level(name: &mut String, level: &str) {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
+    let like_wildcard = WILDCARDS.iter().any(|(_, spelled)| *spelled == level);
+    for (at, byte) in level.bytes().enumerate() {
+        // An escape that follows begins with `_`, so it could complete the form of an escape too.
+        let like_escape = || match level.as_bytes()[at..] {
+            [_, b'x', high, low, next, ..] => {
+                high.is_ascii_hexdigit() && low.is_ascii_hexdigit() && !is_plain(&next)
+            }
+            _ => false,
+        };
+        if is_plain(&byte) || byte == b'_' && !(like_wildcard && at == 0 || like_escape()) {
+            name.push(char::from(byte));
+        } else {
+            // Writing to a `String` cannot fail.
+            let _ = write!(name, "_x{byte:02x}_");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn both_spellings_name_the_same_topic() {
+        for (ours, theirs) in [
+            ("metrics/docker/+/cpu", "metrics.docker._any_.cpu"),
+            ("metrics/#", "metrics._all_"),
+            ("logs/my.app/a_b", "logs.my_x2e_app.a_b"),
+            ("a/_all_", "a._x5f_all_"),
+        ] {
+            assert_eq!(name_of(ours), theirs);
+            assert_eq!(pattern_of(theirs), pattern_of(ours));
+            assert_eq!(pattern_of(theirs).expect("valid").as_str(), ours);
+        }
+        assert_eq!(pattern_of("a..b").map_err(|refusal| refusal.code), Err(INVALID_TOPIC));
+    }
+
+    proptest! {
+        #[test]
+        fn a_name_leads_back_to_its_topic(topic in "(_x2e|_all_|[_x2e.é$ ]){1,6}(/(_x2e|_any_|[_xa.]){1,4}){0,2}") {
+            let name = name_of(&topic);
+            prop_assert!(name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)));
+            let pattern = pattern_of(&name).expect("valid");
+            prop_assert_eq!(pattern.as_str(), topic);
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! OffsetCommit and OffsetFetch. All offsets of a group are one saved state in the metadata, so they survive any
+//! broker. They may go back.
+
+use std::collections::BTreeMap;
+
+use aklight_common::Pattern;
+use aklight_store::ClientState;
+
+use super::code::{
+    self, Code, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
+};
+use super::door::Client;
+use super::groups::OFFSETS;
+use super::names::{name_of, pattern_of};
+use super::request::{Topics, Who};
+use super::wire::Out;
+
+/// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
+const METADATA_BYTES_MAX: usize = 4096;
+
+/// The offset and the client's text, by topic or pattern and by partition.
+type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
+
+fn offsets_in(state: Option<&ClientState>) -> Offsets {
+    state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default()
+}
+
+fn readable(client: &Client, name: &str) -> Result<Pattern, Code> {
+    let check = |pattern: Pattern| {
+        client.access.check_reading(std::slice::from_ref(&pattern))?;
+        Ok(pattern)
+    };
+    pattern_of(name).and_then(check).map_err(|refusal| refusal.code)
+}
+
+/// Answers OffsetCommit.
+pub(super) async fn commit(
+    client: &Client,
+    who: Who<'_>,
+    topics: Topics<'_, (i32, i64, &str)>,
+    out: &mut Out,
+) {
+    let (mut new, mut codes) = (Offsets::new(), Vec::new());
+    let partitions = client.door.common.store.partitions();
+    for (name, offsets) in topics.clone() {
+        let pattern = readable(client, name);
+        for (index, offset, text) in offsets {
+            codes.push(match &pattern {
+                Err(code) => *code,
+                _ if !usize::try_from(index).is_ok_and(|index| index < partitions) => {
+                    UNKNOWN_TOPIC_OR_PARTITION
+                }
+                _ if text.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
+                Ok(pattern) => {
+                    new.entry(pattern.to_string())
+                        .or_default()
+                        .insert(index, (offset, text.to_owned()));
+                    NONE
+                }
+            });
+        }
+    }
+    let (failure, mut codes) = (store(client, who, new).await.err(), codes.into_iter());
+    out.throttle(3).count(topics.len());
+    for (name, offsets) in topics {
+        out.string(name).count(offsets.len());
+        for ((index, ..), code) in offsets.zip(&mut codes) {
+            out.i32(index).i16(failure.unwrap_or(code));
+        }
+    }
+}
+
+async fn store(client: &Client, who: Who<'_>, new: Offsets) -> Result<(), Code> {
+    let saved = client.saved(OFFSETS, who.group)?;
+    let _turn = client.door.common.turn(saved.key()).await;
+    client.with_group(who.group, |group, now_ms| group.check_commit(who, now_ms))?;
+    if new.is_empty() {
+        return Ok(());
+    }
+    let old = saved.get();
+    let mut offsets = offsets_in(old.as_deref());
+    for (topic, partitions) in new {
+        offsets.entry(topic).or_default().extend(partitions);
+    }
+    let value = serde_json::to_string(&offsets).unwrap_or_default();
+    let new = ClientState { value, keep_ms: client.offsets_keep_ms(), ..ClientState::default() };
+    match saved.replace(old.as_deref(), Some(new)).await {
+        Ok(true) => Ok(()),
+        // Only another coordinator can have changed the offsets.
+        Ok(false) => Err(NOT_COORDINATOR),
+        Err(error) => Err(code::of_group(&error)),
+    }
+}
+
+/// Answers OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read.
+pub(super) async fn fetch(
+    client: &Client,
+    group: &str,
+    topics: Option<Topics<'_, i32>>,
+    out: &mut Out,
+) {
+    let state = client
+        .access
+        .refresh_states()
+        .await
+        .and_then(|()| client.access.show_state(OFFSETS, group));
+    let failure = state.as_ref().err().map(code::of_group);
+    let offsets = offsets_in(state.unwrap_or_default().as_deref());
+    let put = |out: &mut Out, index, found: Option<&(i64, String)>, code| {
+        let (offset, text) = found.map_or((-1, ""), |(offset, text)| (*offset, text));
+        out.i32(index).i64(offset).since(5).i32(-1).string(text).i16(code);
+    };
+    out.throttle(3);
+    if let Some(topics) = topics {
+        out.count(topics.len());
+        for (name, partitions) in topics {
+            let pattern = readable(client, name);
+            let known = pattern.as_ref().ok().and_then(|pattern| offsets.get(pattern.as_str()));
+            let code = failure.or(pattern.err()).unwrap_or(NONE);
+            out.string(name).count(partitions.len());
+            partitions.for_each(|index| put(out, index, known.and_then(|it| it.get(&index)), code));
+        }
+    } else {
+        let rights = client.access.caller().rights().ok();
+        let may_read = |topic: &str| {
+            rights
+                .as_ref()
+                .zip(Pattern::new(topic).ok())
+                .is_some_and(|(rights, it)| !rights.readable(&it).is_empty())
+        };
+        let shown: Vec<_> = offsets.iter().filter(|(topic, _)| may_read(topic)).collect();
+        out.count(shown.len());
+        for (topic, partitions) in shown {
+            out.string(&name_of(topic)).count(partitions.len());
+            partitions.iter().for_each(|(index, found)| put(out, *index, Some(found), NONE));
+        }
+    }
+    out.since(2).i16(failure.unwrap_or(NONE));
+}

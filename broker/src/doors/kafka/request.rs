@@ -1,0 +1,288 @@
+//! Decodes requests. Fields that have no meaning for AKLight are skipped.
+
+#![expect(
+    missing_docs,
+    reason = "the fields have the names and meanings of Kafka's protocol guide"
+)]
+
+use super::wire::{ITEMS_MAX, List, Reader};
+
+/// The key of the request ApiVersions.
+const API_VERSIONS: i16 = 18;
+
+/// The requests that are offered: key, lowest version, highest version. Produce is offered from version 0 although
+/// records are accepted only from version 3. Otherwise librdkafka 2.0.2 silently sends them uncompressed (KAFKA-18659).
+pub const OFFERED: [(i16, i16, i16); 22] = [
+    (0, 0, 8),
+    (1, 4, 11),
+    (2, 1, 5),
+    (3, 0, 8),
+    (8, 0, 7),
+    (9, 0, 5),
+    (10, 0, 2),
+    (11, 0, 5),
+    (12, 0, 3),
+    (13, 0, 3),
+    (14, 0, 3),
+    (15, 0, 4),
+    (16, 0, 2),
+    (17, 0, 1),
+    (API_VERSIONS, 0, 2),
+    (19, 0, 4),
+    (20, 0, 3),
+    (22, 0, 1),
+    (23, 0, 3),
+    (32, 0, 2),
+    (36, 0, 1),
+    (42, 0, 1),
+];
+
+/// A list of topics, each with a list of its partitions.
+pub type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
+
+/// The beginning of every request.
+#[derive(Debug, Clone, Copy)]
+pub struct Header<'a> {
+    pub key: i16,
+    pub version: i16,
+    pub correlation: i32,
+    pub client_id: &'a str,
+}
+
+/// A member of a group, as it names itself.
+#[derive(Debug, Clone, Copy)]
+pub struct Who<'a> {
+    pub group: &'a str,
+    pub generation: i32,
+    pub member: &'a str,
+    pub instance: Option<&'a str>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Fetch<'a> {
+    pub wait_ms: i32,
+    pub bytes_min: i32,
+    pub bytes_max: i32,
+    /// Partition, offset and maximum number of bytes.
+    pub topics: Topics<'a, (i32, i64, i32)>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Join<'a> {
+    pub who: Who<'a>,
+    pub session_ms: i32,
+    pub rebalance_ms: i32,
+    pub protocol_type: &'a str,
+    pub protocols: List<'a, (&'a str, &'a [u8])>,
+}
+
+/// A request. The items of partitions begin with the partition's number.
+#[derive(Debug, Clone)]
+pub enum Request<'a> {
+    Produce { is_transactional: bool, acks: i16, topics: Topics<'a, (i32, &'a [u8])> },
+    Fetch(Fetch<'a>),
+    ListOffsets(Topics<'a, (i32, i64)>),
+    Metadata { names: Option<List<'a, &'a str>>, creates: bool },
+    OffsetCommit(Who<'a>, Topics<'a, (i32, i64, &'a str)>),
+    OffsetFetch(&'a str, Option<Topics<'a, i32>>),
+    FindCoordinator { is_transactional: bool },
+    JoinGroup(Join<'a>),
+    Heartbeat(Who<'a>),
+    LeaveGroup(&'a str, List<'a, (&'a str, Option<&'a str>)>),
+    SyncGroup(Who<'a>, List<'a, (&'a str, &'a [u8])>),
+    DescribeGroups(List<'a, &'a str>),
+    ListGroups,
+    SaslHandshake(&'a str),
+    ApiVersions { is_known: bool },
+    CreateTopics { names: List<'a, &'a str>, only_validates: bool },
+    DeleteTopics(List<'a, &'a str>),
+    InitProducerId { is_transactional: bool },
+    OffsetForLeaderEpoch(Topics<'a, i32>),
+    DescribeConfigs(List<'a, (i8, &'a str, Option<List<'a, &'a str>>)>),
+    SaslAuthenticate(&'a [u8]),
+    DeleteGroups(List<'a, &'a str>),
+}
+
+impl Request<'_> {
+    /// Returns the number of topics and partitions that the request names together.
+    #[must_use]
+    pub fn items(&self) -> usize {
+        fn count<T>(topics: &Topics<'_, T>) -> usize {
+            topics.clone().map(|(_, partitions)| 1 + partitions.len()).sum()
+        }
+        match self {
+            Self::Produce { topics, .. } => count(topics),
+            Self::Fetch(fetch) => count(&fetch.topics),
+            Self::ListOffsets(topics) => count(topics),
+            Self::OffsetCommit(_, topics) => count(topics),
+            Self::OffsetFetch(_, Some(topics)) | Self::OffsetForLeaderEpoch(topics) => {
+                count(topics)
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// Why a frame is not a request. Kafka's protocol has no answer for this, so the connection is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    #[error("it sent a frame that is not a valid Kafka request")]
+    Malformed,
+    #[error(
+        "it sent the request {key} in version {version}, which this broker does not offer: set the client's Kafka version to 0.11 or later, and use no transactions"
+    )]
+    NotOffered { key: i16, version: i16 },
+}
+
+/// Decodes a frame, which begins with its length.
+///
+/// # Errors
+/// When it is not a valid request, or the request is not offered.
+pub fn decode(frame: &[u8]) -> Result<(Header<'_>, Request<'_>), RequestError> {
+    let mut r = Reader { rest: frame, version: 0 };
+    let header = header(&mut r).ok_or(RequestError::Malformed)?;
+    let Header { key, version, .. } = header;
+    let is_known = OFFERED.iter().any(|it| it.0 == key && (it.1..=it.2).contains(&version));
+    match (key, is_known) {
+        (API_VERSIONS, _) => Ok((header, Request::ApiVersions { is_known })),
+        (_, false) => Err(RequestError::NotOffered { key, version }),
+        _ => {
+            let request =
+                body(key, &mut Reader { version, ..r }).filter(|it| it.items() <= ITEMS_MAX);
+            Ok((header, request.ok_or(RequestError::Malformed)?))
+        }
+    }
+}
+
+fn header<'a>(r: &mut Reader<'a>) -> Option<Header<'a>> {
+    r.i32()?;
+    Some(Header { key: r.i16()?, version: r.i16()?, correlation: r.i32()?, client_id: r.string()? })
+}
+
+fn body<'a>(key: i16, r: &mut Reader<'a>) -> Option<Request<'a>> {
+    Some(match key {
+        0 => {
+            let is_transactional = r.since(3, Reader::nullable_string)?.is_some();
+            let (acks, _timeout) = (r.i16()?, r.i32()?);
+            let topics =
+                r.list(|r| Some((r.string()?, r.list(|r| Some((r.i32()?, r.bytes()?)))?)))?;
+            Request::Produce { is_transactional, acks, topics }
+        }
+        1 => Request::Fetch(fetch(r)?),
+        2 => {
+            let (_replica, _isolation) = (r.i32()?, r.since(2, Reader::i8)?);
+            Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(wanted_time)?)))?)
+        }
+        3 => {
+            let names = r.nullable_list(Reader::string)?;
+            let names = names.filter(|names| r.version > 0 || names.len() > 0);
+            Request::Metadata { names, creates: r.since(4, Reader::i8)? != 0 }
+        }
+        8 => commit(r)?,
+        9 => {
+            let group = r.string()?;
+            Request::OffsetFetch(
+                group,
+                r.nullable_list(|r| Some((r.string()?, r.list(Reader::i32)?)))?,
+            )
+        }
+        10 => {
+            r.string()?;
+            Request::FindCoordinator { is_transactional: r.since(1, Reader::i8)? != 0 }
+        }
+        11 => Request::JoinGroup(join(r)?),
+        12 => Request::Heartbeat(who(r, 3)?),
+        13 if r.version < 3 => {
+            Request::LeaveGroup(r.string()?, r.single(|r| Some((r.string()?, None)))?)
+        }
+        13 => {
+            Request::LeaveGroup(r.string()?, r.list(|r| Some((r.string()?, r.nullable_string()?)))?)
+        }
+        14 => Request::SyncGroup(who(r, 3)?, r.list(named_bytes)?),
+        15 => Request::DescribeGroups(r.list(Reader::string)?),
+        16 => Request::ListGroups,
+        17 => Request::SaslHandshake(r.string()?),
+        19 => {
+            let (names, _timeout) = (r.list(new_topic)?, r.i32()?);
+            Request::CreateTopics { names, only_validates: r.since(1, Reader::i8)? != 0 }
+        }
+        20 => Request::DeleteTopics(r.list(Reader::string)?),
+        22 => Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() },
+        23 => {
+            r.since(3, Reader::i32)?;
+            Request::OffsetForLeaderEpoch(r.list(|r| Some((r.string()?, r.list(wanted_epoch)?)))?)
+        }
+        32 => Request::DescribeConfigs(
+            r.list(|r| Some((r.i8()?, r.string()?, r.nullable_list(Reader::string)?)))?,
+        ),
+        36 => Request::SaslAuthenticate(r.bytes()?),
+        42 => Request::DeleteGroups(r.list(Reader::string)?),
+        _ => return None,
+    })
+}
+
+fn fetch<'a>(r: &mut Reader<'a>) -> Option<Fetch<'a>> {
+    fn partition(r: &mut Reader<'_>) -> Option<(i32, i64, i32)> {
+        let (index, _epoch, offset) = (r.i32()?, r.since(9, Reader::i32)?, r.i64()?);
+        r.since(5, Reader::i64)?;
+        Some((index, offset, r.i32()?))
+    }
+    let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
+    let (_isolation, _session) = (r.i8()?, r.since(7, Reader::i64)?);
+    let topics = r.list(|r| Some((r.string()?, r.list(partition)?)))?;
+    Some(Fetch { wait_ms, bytes_min, bytes_max, topics })
+}
+
+fn wanted_time(r: &mut Reader<'_>) -> Option<(i32, i64)> {
+    let (index, _epoch) = (r.i32()?, r.since(4, Reader::i32)?);
+    Some((index, r.i64()?))
+}
+
+fn wanted_epoch(r: &mut Reader<'_>) -> Option<i32> {
+    let (index, _current, _wanted) = (r.i32()?, r.since(2, Reader::i32)?, r.i32()?);
+    Some(index)
+}
+
+fn who<'a>(r: &mut Reader<'a>, instance_since: i16) -> Option<Who<'a>> {
+    let (group, generation, member) = (r.string()?, r.i32()?, r.string()?);
+    Some(Who {
+        group,
+        generation,
+        member,
+        instance: r.since(instance_since, Reader::nullable_string)?,
+    })
+}
+
+fn commit<'a>(r: &mut Reader<'a>) -> Option<Request<'a>> {
+    fn partition<'a>(r: &mut Reader<'a>) -> Option<(i32, i64, &'a str)> {
+        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Reader::i32)?);
+        let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
+        Some((index, offset, r.string()?))
+    }
+    let who = match r.version {
+        0 => Who { group: r.string()?, generation: -1, member: "", instance: None },
+        _ => who(r, 7)?,
+    };
+    let _retention = r.take(if (2..=4).contains(&r.version) { 8 } else { 0 })?;
+    Some(Request::OffsetCommit(who, r.list(|r| Some((r.string()?, r.list(partition)?)))?))
+}
+
+fn join<'a>(r: &mut Reader<'a>) -> Option<Join<'a>> {
+    let (group, session_ms) = (r.string()?, r.i32()?);
+    let rebalance_ms = if r.version >= 1 { r.i32()? } else { session_ms };
+    let (member, instance) = (r.string()?, r.since(5, Reader::nullable_string)?);
+    let who = Who { group, generation: -1, member, instance };
+    let (protocol_type, protocols) = (r.string()?, r.list(named_bytes)?);
+    Some(Join { who, session_ms, rebalance_ms, protocol_type, protocols })
+}
+
+fn named_bytes<'a>(r: &mut Reader<'a>) -> Option<(&'a str, &'a [u8])> {
+    Some((r.string()?, r.bytes()?))
+}
+
+fn new_topic<'a>(r: &mut Reader<'a>) -> Option<&'a str> {
+    let (name, _partitions, _copies) = (r.string()?, r.i32()?, r.i16()?);
+    let _assignments = r.list(|r| Some((r.i32()?, r.list(Reader::i32)?)))?;
+    let _configs = r.list(|r| Some((r.string()?, r.nullable_string()?)))?;
+    Some(name)
+}

@@ -1,0 +1,74 @@
+//! Decompresses the records of a batch, up to a limit.
+
+use std::borrow::Cow;
+use std::io::{self, Read};
+
+use super::code::{INVALID_RECORD, MESSAGE_TOO_LARGE, Refusal, UNSUPPORTED_COMPRESSION_TYPE};
+use super::wire::Reader;
+
+/// The beginning of snappy's blocks as the Java library xerial frames them. Two version numbers follow.
+const XERIAL: &[u8] = b"\x82SNAPPY\0";
+
+/// The largest window that a zstd frame may ask for, in bytes. The levels up to 19 need no more (RFC 8878, 3.1.1.1.2).
+const ZSTD_WINDOW_MAX: u64 = 8 << 20;
+
+/// Returns the records without compression. `codec` is the number in the attributes of the batch.
+pub(super) fn unpack(
+    codec: i16,
+    packed: &[u8],
+    bytes_max: usize,
+) -> Result<Cow<'_, [u8]>, Refusal> {
+    let mut plain = Vec::new();
+    let mut read = |from: &mut dyn Read| from.take(bytes_max as u64 + 1).read_to_end(&mut plain);
+    let unpacked = match codec {
+        0 => return Ok(Cow::Borrowed(packed)),
+        1 => read(&mut flate2::read::MultiGzDecoder::new(packed)),
+        2 => snappy(packed, bytes_max, &mut plain),
+        3 => read(&mut lz4_flex::frame::FrameDecoder::new(packed)),
+        4 => ruzstd::decoding::StreamingDecoder::new_with_max_window_size(packed, ZSTD_WINDOW_MAX)
+            .map_err(io::Error::other)
+            .and_then(|mut decoder| read(&mut decoder)),
+        _ => {
+            return Err(Refusal::new(
+                UNSUPPORTED_COMPRESSION_TYPE,
+                "use gzip, snappy, lz4 or zstd",
+            ));
+        }
+    };
+    match unpacked {
+        Ok(bytes) if bytes <= bytes_max => Ok(Cow::Owned(plain)),
+        Ok(_) => Err(too_much()),
+        Err(error) => {
+            Err(Refusal::new(INVALID_RECORD, format!("the batch cannot be decompressed: {error}")))
+        }
+    }
+}
+
+/// Returns the refusal of a request with too many records.
+pub(super) fn too_much() -> Refusal {
+    Refusal::new(
+        MESSAGE_TOO_LARGE,
+        "the request is too large without compression: lower batch.size",
+    )
+}
+
+/// Returns the size without compression. If that is more than `bytes_max`, `plain` is not complete.
+fn snappy(packed: &[u8], bytes_max: usize, plain: &mut Vec<u8>) -> io::Result<usize> {
+    let framed = packed.strip_prefix(XERIAL).and_then(|rest| rest.get(8..));
+    let mut blocks = Reader { rest: framed.unwrap_or(packed), version: 0 };
+    while !blocks.rest.is_empty() {
+        let block = if framed.is_some() { blocks.bytes() } else { blocks.take(packed.len()) };
+        let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (start, length) = (plain.len(), snap::raw::decompress_len(block)?);
+        // Three bytes of snappy stand for at most 64, so a block cannot reserve memory that it does not fill.
+        if length / 22 > block.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if start + length > bytes_max {
+            return Ok(start + length);
+        }
+        plain.resize(start + length, 0);
+        snap::raw::Decoder::new().decompress(block, &mut plain[start..])?;
+    }
+    Ok(plain.len())
+}

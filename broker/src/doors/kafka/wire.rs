@@ -1,0 +1,249 @@
+//! The primitive types of Kafka's protocol. Numbers are big-endian.
+//!
+//! Reading allocates nothing. A list is checked once, and is read again when it is used, so a count in a frame can
+//! never reserve memory.
+
+/// The maximum number of items in a list. It bounds the work that one request can cause.
+pub const ITEMS_MAX: usize = 100_000;
+
+/// The maximum size of a response in bytes. A small request can ask for the same large answer many times.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed to tell.
+///
+/// # Errors
+/// When the length is so large that the client must speak another protocol.
+pub fn length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
+    if bytes.first().is_some_and(|highest| *highest >= 0x10) {
+        let text = "its bytes are not a Kafka request";
+        return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, text));
+    }
+    Ok(bytes.first_chunk().map(|length| 4 + u32::from_be_bytes(*length) as usize))
+}
+
+/// The bytes of a message that are not read yet. Each method returns `None` if they end too early or are not valid.
+#[derive(Debug, Clone, Copy)]
+pub struct Reader<'a> {
+    /// The bytes.
+    pub rest: &'a [u8],
+    /// The version of the message.
+    pub version: i16,
+}
+
+/// A list in a message.
+#[derive(Debug)]
+pub struct List<'a, T> {
+    count: usize,
+    items: Reader<'a>,
+    read: fn(&mut Reader<'a>) -> Option<T>,
+}
+
+#[expect(missing_docs, reason = "each method reads the type of the protocol that has its name")]
+impl<'a> Reader<'a> {
+    #[inline]
+    pub fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+        self.rest.split_off(..bytes)
+    }
+
+    #[inline]
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.take(N)?.try_into().ok()
+    }
+
+    #[inline]
+    pub fn i8(&mut self) -> Option<i8> {
+        self.array().map(i8::from_be_bytes)
+    }
+
+    pub fn i16(&mut self) -> Option<i16> {
+        self.array().map(i16::from_be_bytes)
+    }
+
+    pub fn i32(&mut self) -> Option<i32> {
+        self.array().map(i32::from_be_bytes)
+    }
+
+    pub fn i64(&mut self) -> Option<i64> {
+        self.array().map(i64::from_be_bytes)
+    }
+
+    pub fn nullable_string(&mut self) -> Option<Option<&'a str>> {
+        let Ok(length) = usize::try_from(self.i16()?) else { return Some(None) };
+        std::str::from_utf8(self.take(length)?).ok().map(Some)
+    }
+
+    /// Null is read as empty.
+    pub fn string(&mut self) -> Option<&'a str> {
+        self.nullable_string().map(Option::unwrap_or_default)
+    }
+
+    /// Null is read as empty.
+    pub fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.i32()?).unwrap_or_default();
+        self.take(length)
+    }
+
+    /// Reads a number in zigzag encoding.
+    #[inline]
+    pub fn varint(&mut self) -> Option<i64> {
+        let mut value = 0_u64;
+        for shift in (0..64).step_by(7) {
+            let byte = *self.rest.split_off_first()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some((value >> 1).cast_signed() ^ -(value & 1).cast_signed());
+            }
+        }
+        None
+    }
+
+    /// Reads bytes whose length is a varint. A negative length stands for null.
+    #[inline]
+    pub fn var_bytes(&mut self) -> Option<Option<&'a [u8]>> {
+        usize::try_from(self.varint()?).map_or(Some(None), |length| self.take(length).map(Some))
+    }
+
+    /// Reads a field that exists from a version on. Returns its default in older versions.
+    pub fn since<T: Default>(
+        &mut self,
+        version: i16,
+        read: impl FnOnce(&mut Self) -> Option<T>,
+    ) -> Option<T> {
+        if self.version >= version { read(self) } else { Some(T::default()) }
+    }
+
+    pub fn nullable_list<T>(
+        &mut self,
+        read: fn(&mut Self) -> Option<T>,
+    ) -> Option<Option<List<'a, T>>> {
+        let Ok(count) = usize::try_from(self.i32()?) else { return Some(None) };
+        let items = *self;
+        (count <= ITEMS_MAX && (0..count).all(|_| read(self).is_some())).then_some(Some(List {
+            count,
+            items,
+            read,
+        }))
+    }
+
+    /// Null is read as empty.
+    pub fn list<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
+        Some(self.nullable_list(read)?.unwrap_or(List { count: 0, items: *self, read }))
+    }
+
+    /// Returns the next item as a list of one item.
+    pub fn single<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
+        let items = *self;
+        read(self).map(|_| List { count: 1, items, read })
+    }
+}
+
+impl<T> Clone for List<'_, T> {
+    fn clone(&self) -> Self {
+        Self { ..*self }
+    }
+}
+
+impl<T> Iterator for List<'_, T> {
+    type Item = T;
+
+    fn next(&mut self) -> Option<T> {
+        self.count = self.count.checked_sub(1)?;
+        (self.read)(&mut self.items)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.count, Some(self.count))
+    }
+}
+
+impl<T> ExactSizeIterator for List<'_, T> {}
+
+/// Builds a frame.
+#[derive(Debug)]
+pub struct Out {
+    /// The bytes so far, beginning with room for the length of the frame.
+    pub bytes: Vec<u8>,
+    /// The version of the message.
+    pub version: i16,
+    is_muted: bool,
+}
+
+#[expect(missing_docs, reason = "each method writes the type of the protocol that has its name")]
+impl Out {
+    /// Begins a frame.
+    #[must_use]
+    pub fn new(version: i16) -> Self {
+        Self { bytes: vec![0; 4], version, is_muted: false }
+    }
+
+    /// Writes the next field only if the message has at least this version.
+    pub fn since(&mut self, version: i16) -> &mut Self {
+        self.is_muted = self.version < version;
+        self
+    }
+
+    fn put(&mut self, head: &[u8], rest: &[u8]) -> &mut Self {
+        if !std::mem::take(&mut self.is_muted) && !self.is_full() {
+            self.bytes.extend_from_slice(head);
+            self.bytes.extend_from_slice(rest);
+        }
+        self
+    }
+
+    /// Whether the frame is too large to be sent. Further fields are then dropped.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.bytes.len() > RESPONSE_BYTES_MAX
+    }
+
+    pub fn i8(&mut self, value: i8) -> &mut Self {
+        self.put(&value.to_be_bytes(), &[])
+    }
+
+    pub fn i16(&mut self, value: i16) -> &mut Self {
+        self.put(&value.to_be_bytes(), &[])
+    }
+
+    pub fn i32(&mut self, value: i32) -> &mut Self {
+        self.put(&value.to_be_bytes(), &[])
+    }
+
+    pub fn i64(&mut self, value: i64) -> &mut Self {
+        self.put(&value.to_be_bytes(), &[])
+    }
+
+    /// Writes the number of items of a list.
+    pub fn count(&mut self, count: usize) -> &mut Self {
+        self.i32(i32::try_from(count).unwrap_or(i32::MAX))
+    }
+
+    /// A text that is too long is cut.
+    pub fn string(&mut self, text: &str) -> &mut Self {
+        let text = &text[..text.floor_char_boundary(i16::MAX as usize)];
+        self.put(&(text.len() as u16).to_be_bytes(), text.as_bytes())
+    }
+
+    pub fn nullable_string(&mut self, text: Option<&str>) -> &mut Self {
+        match text {
+            Some(text) => self.string(text),
+            None => self.i16(-1),
+        }
+    }
+
+    pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+        self.put(&(bytes.len() as u32).to_be_bytes(), bytes)
+    }
+
+    /// Writes the field `throttle_time_ms`, which exists from a version on. It is always 0.
+    pub fn throttle(&mut self, since: i16) -> &mut Self {
+        self.since(since).i32(0)
+    }
+
+    /// Returns the frame, or `None` if it is too large.
+    #[must_use]
+    pub fn finish(mut self) -> Option<Vec<u8>> {
+        let length = (self.bytes.len() - 4) as u32;
+        self.bytes[..4].copy_from_slice(&length.to_be_bytes());
+        (!self.is_full()).then_some(self.bytes)
+    }
+}

@@ -1,0 +1,154 @@
+//! Takes over, saves and releases a session in the cluster's metadata.
+//!
+//! The metadata names the connection that holds a session. A newer connection replaces that name, at any broker. The
+//! older connection then cannot save any more, and ends. Each account has its own client ids.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_store::{Access, ClientState, Holding, Saved, StateWatch, Will};
+use tokio::time::timeout;
+
+use super::door::{MqttDoor, Seat};
+use super::reason::{Reason, SERVER_BUSY};
+use super::session::Session;
+
+/// The kind of saved state.
+pub(super) const SESSION: &str = "mqtt";
+
+/// How long a new connection waits for one at another broker to release the session. A client that has just sent
+/// DISCONNECT there must not have its will published.
+const RELEASE_WAIT: Duration = Duration::from_millis(250);
+
+/// How often a connection tries to take a session that is being changed elsewhere.
+const TRIES: usize = 16;
+
+/// A session that this connection has taken.
+pub(super) struct Held {
+    /// How long the session outlives the connection, in milliseconds.
+    pub(super) keep_ms: u64,
+    /// Whether an earlier connection has used the session.
+    pub(super) is_resumed: bool,
+    pub(super) watch: StateWatch,
+    pub(super) seat: Seat,
+    saved: Saved,
+    holding: Holding,
+}
+
+impl Held {
+    /// Takes the session of a client id. Also returns the session if one is present and `clean_start` is not set.
+    pub(super) async fn take(
+        door: &Arc<MqttDoor>,
+        access: &Access,
+        (client_id, clean_start): (&str, bool),
+        keep_ms: u64,
+        will: Option<Will>,
+    ) -> Result<(Self, Option<Session>), Reason> {
+        let saved = access.own_state(SESSION, client_id);
+        let (seat, mut watch, holding) =
+            (door.seat(saved.key()).await, saved.watch(), access.holding());
+        let is_elsewhere = || {
+            saved
+                .get()
+                .and_then(|it| it.holder)
+                .is_some_and(|it| it.broker != holding.holder.broker)
+        };
+        let released = async {
+            while is_elsewhere() {
+                watch.changed().await;
+            }
+        };
+        // The session is taken in either case.
+        let _ = timeout(RELEASE_WAIT, released).await;
+        let mut has_stored_will = false;
+        for _ in 0..TRIES {
+            access.refresh_states().await?;
+            let (old, now_ms) = (saved.get(), access.now_us() / 1000);
+            let present = old
+                .as_ref()
+                .filter(|old| !clean_start && old.keep_ms > 0 && !old.has_expired(now_ms));
+            let session = present
+                .map(|state| serde_json::from_str::<Session>(&state.value).unwrap_or_default());
+            let new = ClientState {
+                value: present.map(|state| state.value.clone()).unwrap_or_default(),
+                id: present.map_or_else(rand::random, |state| state.id),
+                holder: Some(holding.holder),
+                will: will.clone(),
+                keep_ms,
+                ..ClientState::default()
+            };
+            if present.is_some() {
+                // The session may name records that this broker's copy does not have yet.
+                access.before_comparing().await?;
+            }
+            // A client that comes back within the delay of its will, and keeps its session, withdraws the will.
+            let is_due = |will: &&Will| {
+                present.is_none_or(|old| will.delay_ms == 0 || old.due_will(now_ms).is_some())
+            };
+            let due = old.as_ref().and_then(|old| old.will.as_ref()).filter(is_due);
+            if let Some(will) = due.filter(|_| !has_stored_will) {
+                access.store_will(will).await?;
+                has_stored_will = true;
+            }
+            if saved.replace(old.as_deref(), Some(new)).await? {
+                let is_resumed = session.is_some();
+                return Ok((Self { keep_ms, is_resumed, watch, seat, saved, holding }, session));
+            }
+        }
+        Err(Reason::new(SERVER_BUSY, "another connection keeps using this client id"))
+    }
+
+    /// Returns the saved state, if this connection still holds it.
+    pub(super) fn state(&self) -> Result<Arc<ClientState>, Reason> {
+        let state = self.saved.get().filter(|state| state.holder == Some(self.holding.holder));
+        state.ok_or_else(Reason::taken_over)
+    }
+
+    /// Saves the session, if it outlives the connection.
+    pub(super) async fn save(&self, session: &mut Session) -> Result<(), Reason> {
+        if self.keep_ms > 0 {
+            let old = self.state()?;
+            self.replace(&old, Some(with(session, &old))).await?;
+        }
+        (session.must_save, session.has_changed) = (false, false);
+        Ok(())
+    }
+
+    async fn replace(&self, old: &ClientState, new: Option<ClientState>) -> Result<(), Reason> {
+        if self.saved.replace(Some(old), new).await? { Ok(()) } else { Err(Reason::taken_over()) }
+    }
+
+    /// Ends the connection's hold. Stores the will, or leaves it to the store if it has a delay. `session` is `None` if
+    /// the saved one must stay as it is. Returns false if the saved session differs from the one in memory.
+    pub(super) async fn release(
+        self,
+        access: &Access,
+        session: Option<&Session>,
+        keeps_will: bool,
+    ) -> Result<bool, Reason> {
+        if keeps_will && self.state()?.will.is_some() {
+            // This broker may have been cut off, and the client may be online at another one by now.
+            access.refresh_states().await?;
+        }
+        let old = self.state()?;
+        let mut will = old.will.clone().filter(|_| keeps_will);
+        if let Some(will) = will.take_if(|will| will.delay_ms.min(self.keep_ms) == 0) {
+            access.store_will(&will).await?;
+        }
+        if self.keep_ms == 0 {
+            return self.replace(&old, None).await.map(|()| true);
+        }
+        let released = ClientState { holder: None, will, keep_ms: self.keep_ms, ..(*old).clone() };
+        match session {
+            Some(session) if self.replace(&old, Some(with(session, &released))).await.is_ok() => {
+                Ok(true)
+            }
+            // Without room for a larger session, the will must still be withdrawn.
+            _ => self.replace(&old, Some(released)).await.map(|()| false),
+        }
+    }
+}
+
+fn with(session: &Session, state: &ClientState) -> ClientState {
+    ClientState { value: serde_json::to_string(session).unwrap_or_default(), ..state.clone() }
+}

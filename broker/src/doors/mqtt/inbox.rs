@@ -1,0 +1,191 @@
+//! Stores the messages that a client publishes. The packets of one read become one batch for each partition, and are
+//! acknowledged in their order when a majority has them on disk.
+//!
+//! A message with QoS 2 gets a sequence number, which is saved in the session before the message is stored. If the
+//! client repeats the message at any broker, it gets the same number, and the partition stores it only once.
+
+use std::collections::HashMap;
+
+use aklight_common::PartitionId;
+use aklight_common::record::{Once, Record};
+use aklight_store::{Access, Writer};
+
+use super::packet::{Message, PUBACK, PUBCOMP, PUBREC};
+use super::properties::{TOPIC_ALIAS, is_topic_name};
+use super::reason::{
+    PACKET_IDENTIFIER_NOT_FOUND, RECEIVE_MAXIMUM_EXCEEDED, Reason, TOPIC_ALIAS_INVALID,
+    TOPIC_NAME_INVALID,
+};
+use super::reply::{ALIASES_MAX, Peer};
+use super::session::Session;
+use super::subscriptions::Subscriptions;
+use super::{headers, names};
+
+/// The maximum number of messages with QoS 2 that a client has not released. Their sequence numbers must stay within
+/// those that a partition remembers.
+pub(super) const RECEIVE_MAX: usize = 4096;
+
+/// The messages of a client that are not stored yet.
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// The topic of each of the client's aliases.
+    aliases: HashMap<u32, String>,
+    writer: Option<Box<Writer>>,
+    records: u64,
+    answers: Vec<Answer>,
+}
+
+/// A packet that is due when the messages are stored.
+struct Answer {
+    kind: u8,
+    id: u16,
+    /// The partition that must have stored the message, or why it is refused.
+    result: Result<Option<PartitionId>, Reason>,
+}
+
+/// What a message is published with.
+pub(super) struct Publisher<'a> {
+    pub(super) access: &'a Access,
+    pub(super) session: &'a mut Session,
+    pub(super) subscriptions: &'a Subscriptions,
+    pub(super) is_v5: bool,
+    /// Whether another connection may repeat the messages of this one, or this one those of another.
+    pub(super) is_lasting: bool,
+}
+
+impl Inbox {
+    /// Takes a PUBLISH packet.
+    ///
+    /// # Errors
+    /// When the connection must end. That is also the only way to refuse a message with QoS 0, or in MQTT 3.
+    pub(super) fn publish(
+        &mut self,
+        mut by: Publisher<'_>,
+        id: u16,
+        message: &Message<'_>,
+    ) -> Result<(), Reason> {
+        let aliased = self.resolve(message)?;
+        let message = Message { topic: aliased.as_deref().unwrap_or(message.topic), ..*message };
+        let known = by.session.received.get(&id).copied().filter(|_| message.qos == 2);
+        let sequence = (message.qos == 2).then(|| known.unwrap_or(by.session.sequence + 1));
+        if sequence.is_some() && known.is_none() && by.session.received.len() >= RECEIVE_MAX {
+            let text = format!("at most {RECEIVE_MAX} messages with QoS 2 may wait for PUBREL");
+            return Err(Reason::new(RECEIVE_MAXIMUM_EXCEEDED, text));
+        }
+        // The repeat of a message is stored again only if an earlier connection may have failed to store it.
+        let is_stored = known.is_some() && !by.is_lasting;
+        let result =
+            if is_stored { Ok(None) } else { self.add(&mut by, &message, sequence).map(Some) };
+        match (&result, sequence) {
+            (Err(reason), _) if reason.is_temporary() || message.qos == 0 || !by.is_v5 => {
+                return Err(reason.clone());
+            }
+            (Err(_), Some(_)) => by.session.must_save |= by.session.received.remove(&id).is_some(),
+            (Ok(_), Some(sequence)) if known.is_none() => {
+                by.session.received.insert(id, sequence);
+                (by.session.sequence, by.session.must_save) = (sequence, true);
+            }
+            _ => {}
+        }
+        if message.qos > 0 {
+            self.answers.push(Answer {
+                kind: if message.qos == 1 { PUBACK } else { PUBREC },
+                id,
+                result,
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the topic of a message that has only an alias. Notes the alias of a message that has both.
+    fn resolve(&mut self, message: &Message<'_>) -> Result<Option<String>, Reason> {
+        let alias = message.properties.number(TOPIC_ALIAS);
+        if alias.is_some_and(|alias| !(1..=ALIASES_MAX).contains(&alias)) {
+            return Err(Reason::new(
+                TOPIC_ALIAS_INVALID,
+                format!("an alias is a number from 1 to {ALIASES_MAX}"),
+            ));
+        }
+        if message.topic.is_empty() {
+            let topic = alias.and_then(|alias| self.aliases.get(&alias)).cloned();
+            return topic
+                .map(Some)
+                .ok_or_else(|| Reason::protocol("a message needs a topic or a known alias"));
+        }
+        if !is_topic_name(message.topic.as_bytes()) {
+            return Err(Reason::new(
+                TOPIC_NAME_INVALID,
+                "the topic of a message must not contain + or #",
+            ));
+        }
+        if let Some(alias) = alias {
+            names::topic_of(message.topic)?;
+            self.aliases.insert(alias, message.topic.to_owned());
+        }
+        Ok(None)
+    }
+
+    fn add(
+        &mut self,
+        by: &mut Publisher<'_>,
+        message: &Message<'_>,
+        sequence: Option<u64>,
+    ) -> Result<PartitionId, Reason> {
+        let (topic, name) = (names::topic_of(message.topic)?, by.session.name);
+        let sender = by.subscriptions.is_no_local(&topic).then(|| name.to_string());
+        let extras = headers::of(message, sender.as_deref())?;
+        let sequence = sequence.filter(|_| by.is_lasting);
+        let producer = sequence.map(|_| by.access.own_producer(format_args!("mqtt.{name:x}")));
+        let once = producer
+            .as_deref()
+            .zip(sequence)
+            .map(|(producer, sequence)| Once { producer, sequence });
+        let record =
+            Record { once, extras: extras.get(), ..Record::new(&topic, b"", message.payload) };
+        let writer = self.writer.get_or_insert_with(|| Box::new(by.access.writer()));
+        let partition = writer.add_by_topic(&record)?;
+        self.records += 1;
+        Ok(partition)
+    }
+
+    /// Takes a PUBREL packet.
+    pub(super) fn release(&mut self, session: &mut Session, id: u16) {
+        let is_known = session.received.remove(&id).is_some();
+        session.must_save |= is_known;
+        let unknown =
+            || Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "the message was released before");
+        self.answers.push(Answer {
+            kind: PUBCOMP,
+            id,
+            result: is_known.then_some(None).ok_or_else(unknown),
+        });
+    }
+
+    /// Whether nothing waits to be stored or answered.
+    pub(super) fn is_empty(&self) -> bool {
+        self.writer.is_none() && self.answers.is_empty()
+    }
+
+    /// Stores the messages, and appends their answers to `out`. The session must be saved before. Returns the number
+    /// of messages.
+    ///
+    /// # Errors
+    /// When it is not certain that all are stored. The client sends those without an answer on its next connection.
+    pub(super) async fn store(&mut self, peer: &Peer, out: &mut Vec<u8>) -> Result<u64, Reason> {
+        let (answers, mut failed) = (std::mem::take(&mut self.answers), HashMap::new());
+        if let Some(mut writer) = self.writer.take() {
+            for ticket in writer.hand_in().await {
+                let partition = ticket.partition;
+                failed.extend(ticket.settled().await.err().map(|error| (partition, error)));
+            }
+        }
+        for Answer { kind, id, result } in answers {
+            if matches!(&result, Ok(Some(partition)) if failed.contains_key(partition)) {
+                break;
+            }
+            peer.ack(out, kind, id, result.as_ref().err());
+        }
+        let records = std::mem::take(&mut self.records);
+        failed.into_values().next().map_or(Ok(records), |error| Err(error.into()))
+    }
+}

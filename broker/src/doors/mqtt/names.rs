@@ -1,0 +1,130 @@
+//! Translates between MQTT's topics and ours, and reads topic filters.
+//!
+//! Our topics have no empty level and no `|`. An empty level is stored as `%`, and `|` as `%7C`. A text that already
+//! looks like one of these gets `25` after its percent sign. All other text stays as it is.
+
+use std::borrow::Cow;
+
+use aklight_common::Pattern;
+use aklight_common::topic::check_topic;
+
+use super::reason::{Reason, TOPIC_FILTER_INVALID, TOPIC_NAME_INVALID};
+
+/// The prefix of a filter that also delivers the newest record of each topic.
+pub(super) const LAST: &str = "$last/";
+
+/// The prefix of a shared subscription. The name of the group follows.
+const SHARE: &str = "$share/";
+
+/// What a subscription delivers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Plain,
+    Last,
+    Shared,
+}
+
+/// Whether the text after a percent sign makes it an escape. `is_level` says that the sign begins its level.
+fn is_escape(after: &str, is_level: bool) -> bool {
+    let rest = after.trim_start_matches("25");
+    rest.starts_with("7C") || is_level && rest.is_empty()
+}
+
+fn ours(name: &str) -> Cow<'_, str> {
+    if !name.contains(['%', '|']) && !name.split('/').any(str::is_empty) {
+        return Cow::Borrowed(name);
+    }
+    let level = |level: &str| {
+        let mut text = String::from(if level.is_empty() { "%" } else { "" });
+        for (at, sign) in level.char_indices() {
+            match sign {
+                '|' => text.push_str("%7C"),
+                '%' if is_escape(&level[at + 1..], at == 0) => text.push_str("%25"),
+                sign => text.push(sign),
+            }
+        }
+        text
+    };
+    Cow::Owned(name.split('/').map(level).collect::<Vec<_>>().join("/"))
+}
+
+/// Returns MQTT's name for one of our topics.
+pub(super) fn name_of(topic: &str) -> Cow<'_, str> {
+    if !topic.contains('%') {
+        return Cow::Borrowed(topic);
+    }
+    let level = |level: &str| {
+        let mut parts = level.split('%');
+        let mut text = parts.next().unwrap_or_default().to_owned();
+        for after in parts {
+            match (after.strip_prefix("7C"), after.strip_prefix("25")) {
+                (Some(rest), _) => text.extend(["|", rest]),
+                (_, Some(rest)) if is_escape(rest, after.len() + 1 == level.len()) => {
+                    text.extend(["%", rest])
+                }
+                _ if level == "%" => {}
+                _ => text.extend(["%", after]),
+            }
+        }
+        text
+    };
+    Cow::Owned(topic.split('/').map(level).collect::<Vec<_>>().join("/"))
+}
+
+/// Returns our topic for the name in a PUBLISH packet.
+pub(super) fn topic_of(name: &str) -> Result<Cow<'_, str>, Reason> {
+    let invalid = |text: String| Reason::new(TOPIC_NAME_INVALID, text);
+    if name.is_empty() || name.starts_with(LAST) || name.starts_with(SHARE) {
+        return Err(invalid(format!("a topic must not be empty, or begin with {LAST} or {SHARE}")));
+    }
+    let topic = ours(name);
+    check_topic(topic.as_bytes()).map_err(|error| invalid(error.to_string()))?;
+    Ok(topic)
+}
+
+/// Returns the kind and the pattern of a topic filter.
+pub(super) fn filter_of(filter: &str) -> Result<(Kind, Pattern), Reason> {
+    let invalid = |text: &str| Reason::new(TOPIC_FILTER_INVALID, text);
+    let (kind, pattern) = match (filter.strip_prefix(LAST), filter.strip_prefix(SHARE)) {
+        (Some(pattern), _) => (Kind::Last, pattern),
+        (_, Some(rest)) => {
+            let is_name =
+                |group: &str| (1..=255).contains(&group.len()) && !group.contains(['+', '#']);
+            let parts = rest.split_once('/').filter(|(group, _)| is_name(group));
+            (Kind::Shared, parts.ok_or_else(|| invalid("write $share/GROUP/FILTER"))?.1)
+        }
+        _ => (Kind::Plain, filter),
+    };
+    if pattern.is_empty() {
+        return Err(invalid("a topic filter must not be empty"));
+    }
+    Ok((kind, Pattern::new(&ours(pattern)).map_err(|error| invalid(&error.to_string()))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_what_our_topics_cannot_hold_is_escaped() {
+        for (theirs, stored) in
+            [("/a//b|c", "%/a/%/b%7Cc"), ("disk/%2Fdata/100%", "disk/%2Fdata/100%"), ("%", "%25")]
+        {
+            assert_eq!(topic_of(theirs).as_deref(), Ok(stored));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_name_leads_back_to_its_topic_in_both_directions(name in "(%|25|7C|[|/aé]){1,8}") {
+            let topic = topic_of(&name).expect("valid");
+            prop_assert_eq!(name_of(&topic), name.as_str());
+            if check_topic(name.as_bytes()).is_ok() {
+                let shown = name_of(&name);
+                prop_assert_eq!(ours(&shown), name.as_str());
+            }
+        }
+    }
+}

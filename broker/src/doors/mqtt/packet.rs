@@ -1,0 +1,271 @@
+//! Decodes the packets that a client sends (section 3 of both standards). Decoding allocates nothing.
+
+#![expect(missing_docs, reason = "the fields have the names and meanings of the standard")]
+
+use std::io;
+
+use super::properties::{
+    AUTHENTICATION_DATA, AUTHENTICATION_METHOD, CONTENT_TYPE, CORRELATION_DATA,
+    MAXIMUM_PACKET_SIZE, MESSAGE_EXPIRY, PAYLOAD_FORMAT, Properties, REASON_STRING,
+    RECEIVE_MAXIMUM, REQUEST_PROBLEM, REQUEST_RESPONSE, RESPONSE_TOPIC, Reader, SERVER_REFERENCE,
+    SESSION_EXPIRY, SUBSCRIPTION_ID, TOPIC_ALIAS, TOPIC_ALIAS_MAXIMUM, WILL_DELAY,
+};
+use super::reason::{Reason, SUCCESS, UNSUPPORTED_PROTOCOL_VERSION};
+
+/// The first bytes of packets.
+pub const CONNECT: u8 = 0x10;
+pub const CONNACK: u8 = 0x20;
+pub const PUBLISH: u8 = 0x30;
+pub const PUBACK: u8 = 0x40;
+pub const PUBREC: u8 = 0x50;
+pub const PUBREL: u8 = 0x62;
+pub const PUBCOMP: u8 = 0x70;
+pub const SUBSCRIBE: u8 = 0x82;
+pub const SUBACK: u8 = 0x90;
+pub const UNSUBSCRIBE: u8 = 0xa2;
+pub const UNSUBACK: u8 = 0xb0;
+pub const PINGREQ: u8 = 0xc0;
+pub const PINGRESP: u8 = 0xd0;
+pub const DISCONNECT: u8 = 0xe0;
+
+const OF_MESSAGE: [u8; 5] =
+    [PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION_DATA];
+const OF_CONNECT: [u8; 8] = [
+    SESSION_EXPIRY,
+    RECEIVE_MAXIMUM,
+    MAXIMUM_PACKET_SIZE,
+    TOPIC_ALIAS_MAXIMUM,
+    REQUEST_RESPONSE,
+    REQUEST_PROBLEM,
+    AUTHENTICATION_METHOD,
+    AUTHENTICATION_DATA,
+];
+
+/// An application message: that of a PUBLISH packet, or a will.
+#[derive(Debug, Clone, Copy)]
+pub struct Message<'a> {
+    pub topic: &'a str,
+    pub qos: u8,
+    pub retain: bool,
+    pub properties: Properties<'a>,
+    pub payload: &'a [u8],
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Connect<'a> {
+    pub clean_start: bool,
+    pub keep_alive: u16,
+    pub properties: Properties<'a>,
+    pub client_id: &'a str,
+    pub will: Option<Message<'a>>,
+    pub user: Option<&'a str>,
+    pub password: Option<&'a [u8]>,
+}
+
+/// The topic filters of a packet, each with its subscription options. These are 0 in UNSUBSCRIBE.
+#[derive(Debug, Clone)]
+pub struct Filters<'a> {
+    rest: Reader<'a>,
+    has_options: bool,
+}
+
+/// A packet after CONNECT. `id` is the packet identifier.
+#[derive(Debug, Clone)]
+pub enum Packet<'a> {
+    Publish {
+        id: u16,
+        message: Message<'a>,
+    },
+    /// PUBACK, PUBREC, PUBREL or PUBCOMP, as `kind` says.
+    Ack {
+        kind: u8,
+        id: u16,
+        reason: u8,
+    },
+    Subscribe {
+        id: u16,
+        subscription_id: Option<u32>,
+        filters: Filters<'a>,
+    },
+    Unsubscribe {
+        id: u16,
+        filters: Filters<'a>,
+    },
+    Ping,
+    Disconnect {
+        reason: u8,
+        expiry: Option<u32>,
+    },
+}
+
+impl<'a> Iterator for Filters<'a> {
+    type Item = (&'a str, u8);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some((self.rest.string()?, if self.has_options { self.rest.byte()? } else { 0 }))
+    }
+}
+
+/// Returns the length of the packet that begins with these bytes, or `None` if more bytes are needed to tell.
+///
+/// # Errors
+/// When the length is not valid.
+pub fn length(bytes: &[u8]) -> io::Result<Option<usize>> {
+    let mut r = Reader(bytes.get(1..).unwrap_or_default());
+    let is_complete = r.0.len() >= 4 || r.0.iter().any(|byte| *byte < 0x80);
+    match r.varint() {
+        Some(rest) => Ok(Some(bytes.len() - r.0.len() + rest as usize)),
+        None if is_complete => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the length of a packet is not valid"))
+        }
+        None => Ok(None),
+    }
+}
+
+fn malformed() -> Reason {
+    Reason::malformed("a packet is not valid MQTT, or a text in it has a control character")
+}
+
+/// The rest of a packet, and the version in which it is read.
+struct Body<'a> {
+    r: Reader<'a>,
+    is_v5: bool,
+}
+
+impl<'a> Body<'a> {
+    fn of(frame: &'a [u8], is_v5: bool) -> Result<(u8, Self), Reason> {
+        let mut r = Reader(frame);
+        let (first, _length) = r.byte().zip(r.varint()).ok_or_else(malformed)?;
+        Ok((first, Self { r, is_v5 }))
+    }
+
+    fn read<T>(&mut self, read: impl FnOnce(&mut Reader<'a>) -> Option<T>) -> Result<T, Reason> {
+        read(&mut self.r).ok_or_else(malformed)
+    }
+
+    fn id(&mut self) -> Result<u16, Reason> {
+        self.read(|r| r.u16().filter(|id| *id > 0))
+    }
+
+    fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
+        if self.is_v5 { self.r.properties(allowed) } else { Ok(Properties::default()) }
+    }
+
+    /// Reads a reason code and properties, both of which may be left out.
+    fn reason(&mut self, allowed: &[u8]) -> Result<(u8, Properties<'a>), Reason> {
+        let reason = if self.is_v5 { self.r.byte() } else { None };
+        let properties =
+            if self.r.0.is_empty() { Properties::default() } else { self.properties(allowed)? };
+        Ok((reason.unwrap_or(SUCCESS), properties))
+    }
+
+    fn filters(&mut self, has_options: bool) -> Result<Filters<'a>, Reason> {
+        let filters = Filters { rest: std::mem::take(&mut self.r), has_options };
+        let reserved = if self.is_v5 { 0b1100_0000 } else { 0b1111_1100 };
+        let mut rest = filters.clone();
+        loop {
+            let (_, options) = rest.next().ok_or_else(malformed)?;
+            if options & reserved != 0 || options & 3 == 3 || options >> 4 == 3 {
+                return Err(malformed());
+            }
+            if rest.rest.0.is_empty() {
+                return Ok(filters);
+            }
+        }
+    }
+
+    fn end<T>(&self, packet: T) -> Result<T, Reason> {
+        if self.r.0.is_empty() { Ok(packet) } else { Err(malformed()) }
+    }
+}
+
+/// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is no CONNECT
+/// of MQTT, so that no answer is possible.
+#[must_use]
+pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>)> {
+    let (CONNECT, mut body) = Body::of(frame, false).ok()? else { return None };
+    let (name, level) = (body.r.string()?, body.r.byte()?);
+    body.is_v5 = level >= 5;
+    let connect = match (name, level) {
+        ("MQTT", 4 | 5) | ("MQIsdp", 3) => connect(&mut body),
+        ("MQTT" | "MQIsdp", _) => {
+            Err(Reason::new(UNSUPPORTED_PROTOCOL_VERSION, "use MQTT 3.1, 3.1.1 or 5"))
+        }
+        _ => return None,
+    };
+    Some((body.is_v5, connect))
+}
+
+fn connect<'a>(body: &mut Body<'a>) -> Result<Connect<'a>, Reason> {
+    let (flags, keep_alive) = (body.read(Reader::byte)?, body.read(Reader::u16)?);
+    let has = |bit: u8| flags & 1 << bit != 0;
+    let (qos, retain) = (flags >> 3 & 3, has(5));
+    if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
+        return Err(Reason::malformed("the flags of CONNECT are not valid"));
+    }
+    let (properties, client_id) = (body.properties(&OF_CONNECT)?, body.read(Reader::string)?);
+    let mut will = None;
+    if has(2) {
+        let [a, b, c, d, e] = OF_MESSAGE;
+        let properties = body.properties(&[a, b, c, d, e, WILL_DELAY])?;
+        let (topic, payload) = (body.read(Reader::string)?, body.read(Reader::binary)?);
+        will = Some(Message { topic, qos, retain, properties, payload });
+    }
+    let user = has(7).then(|| body.read(Reader::string)).transpose()?;
+    let password = has(6).then(|| body.read(Reader::binary)).transpose()?;
+    body.end(Connect {
+        clean_start: has(1),
+        keep_alive,
+        properties,
+        client_id,
+        will,
+        user,
+        password,
+    })
+}
+
+/// Decodes a packet after CONNECT.
+///
+/// # Errors
+/// When the packet is not valid, or a client may not send it.
+pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
+    let (first, mut body) = Body::of(frame, is_v5)?;
+    let packet = match first {
+        _ if first & 0xf0 == PUBLISH => {
+            let (is_duplicate, qos, retain) = (first & 8 != 0, first >> 1 & 3, first & 1 != 0);
+            if qos == 3 || qos == 0 && is_duplicate {
+                return Err(malformed());
+            }
+            let topic = body.read(Reader::string)?;
+            let id = if qos > 0 { body.id()? } else { 0 };
+            let [a, b, c, d, e] = OF_MESSAGE;
+            let properties = body.properties(&[a, b, c, d, e, TOPIC_ALIAS])?;
+            let payload = std::mem::take(&mut body.r.0);
+            Packet::Publish { id, message: Message { topic, qos, retain, properties, payload } }
+        }
+        PUBACK | PUBREC | PUBREL | PUBCOMP => {
+            Packet::Ack { kind: first, id: body.id()?, reason: body.reason(&[REASON_STRING])?.0 }
+        }
+        SUBSCRIBE => {
+            let id = body.id()?;
+            let subscription_id = body.properties(&[SUBSCRIPTION_ID])?.number(SUBSCRIPTION_ID);
+            Packet::Subscribe { id, subscription_id, filters: body.filters(true)? }
+        }
+        UNSUBSCRIBE => {
+            let (id, _properties) = (body.id()?, body.properties(&[])?);
+            Packet::Unsubscribe { id, filters: body.filters(false)? }
+        }
+        PINGREQ => Packet::Ping,
+        DISCONNECT => {
+            let (reason, properties) =
+                body.reason(&[SESSION_EXPIRY, REASON_STRING, SERVER_REFERENCE])?;
+            Packet::Disconnect { reason, expiry: properties.number(SESSION_EXPIRY) }
+        }
+        _ => {
+            return Err(Reason::protocol(
+                "a client may not send this packet now, or its flags are not valid",
+            ));
+        }
+    };
+    body.end(packet)
+}

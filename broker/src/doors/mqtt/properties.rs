@@ -1,0 +1,186 @@
+//! The data types of MQTT (section 1.5), and the properties of MQTT 5 (section 2.2.2). Reading allocates nothing.
+
+use super::reason::Reason;
+
+pub(super) const PAYLOAD_FORMAT: u8 = 0x01;
+pub(super) const MESSAGE_EXPIRY: u8 = 0x02;
+pub(super) const CONTENT_TYPE: u8 = 0x03;
+pub(super) const RESPONSE_TOPIC: u8 = 0x08;
+pub(super) const CORRELATION_DATA: u8 = 0x09;
+pub(super) const SUBSCRIPTION_ID: u8 = 0x0b;
+pub(super) const SESSION_EXPIRY: u8 = 0x11;
+pub(super) const ASSIGNED_CLIENT_ID: u8 = 0x12;
+pub(super) const SERVER_KEEP_ALIVE: u8 = 0x13;
+pub(super) const AUTHENTICATION_METHOD: u8 = 0x15;
+pub(super) const AUTHENTICATION_DATA: u8 = 0x16;
+pub(super) const REQUEST_PROBLEM: u8 = 0x17;
+pub(super) const WILL_DELAY: u8 = 0x18;
+pub(super) const REQUEST_RESPONSE: u8 = 0x19;
+pub(super) const SERVER_REFERENCE: u8 = 0x1c;
+pub(super) const REASON_STRING: u8 = 0x1f;
+pub(super) const RECEIVE_MAXIMUM: u8 = 0x21;
+pub(super) const TOPIC_ALIAS_MAXIMUM: u8 = 0x22;
+pub(super) const TOPIC_ALIAS: u8 = 0x23;
+pub(super) const USER_PROPERTY: u8 = 0x26;
+pub(super) const MAXIMUM_PACKET_SIZE: u8 = 0x27;
+
+/// The value of a property.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Value<'a> {
+    Number(u32),
+    Bytes(&'a [u8]),
+    Pair(&'a str, &'a str),
+}
+
+/// Returns how many bytes the number of a property takes, or `None` if it is not a number of a fixed size.
+const fn width(id: u8) -> Option<usize> {
+    match id {
+        PAYLOAD_FORMAT | REQUEST_PROBLEM | REQUEST_RESPONSE => Some(1),
+        SERVER_KEEP_ALIVE | RECEIVE_MAXIMUM | TOPIC_ALIAS_MAXIMUM | TOPIC_ALIAS => Some(2),
+        MESSAGE_EXPIRY | SESSION_EXPIRY | WILL_DELAY | MAXIMUM_PACKET_SIZE => Some(4),
+        _ => None,
+    }
+}
+
+/// Returns the bytes as text if every client accepts them as a string. A receiver may close the connection for a
+/// control character or a non-character (section 1.5.4), and Mosquitto's library does.
+pub(super) fn text_of(bytes: &[u8]) -> Option<&str> {
+    let is_refused = |c: char| {
+        c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
+    };
+    let text = std::str::from_utf8(bytes).ok()?;
+    (text.len() <= u16::MAX.into() && !text.contains(is_refused)).then_some(text)
+}
+
+/// The bytes of a packet that are not read yet. Each method returns `None` if they end too early or are not valid.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+
+impl<'a> Reader<'a> {
+    pub(super) fn byte(&mut self) -> Option<u8> {
+        self.0.split_off_first().copied()
+    }
+
+    pub(super) fn u16(&mut self) -> Option<u16> {
+        Some(u16::from_be_bytes([self.byte()?, self.byte()?]))
+    }
+
+    /// Reads a variable byte integer, which must have its shortest form.
+    pub(super) fn varint(&mut self) -> Option<u32> {
+        let mut value = 0;
+        for shift in [0, 7, 14, 21] {
+            let byte = self.byte()?;
+            value |= u32::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return (byte > 0 || shift == 0).then_some(value);
+            }
+        }
+        None
+    }
+
+    pub(super) fn binary(&mut self) -> Option<&'a [u8]> {
+        let length = usize::from(self.u16()?);
+        self.0.split_off(..length)
+    }
+
+    pub(super) fn string(&mut self) -> Option<&'a str> {
+        text_of(self.binary()?)
+    }
+
+    fn property(&mut self) -> Option<(u8, Value<'a>)> {
+        let id = self.byte()?;
+        let value = match (id, width(id)) {
+            (_, Some(width)) => {
+                let bytes = self.0.split_off(..width)?;
+                Value::Number(bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)))
+            }
+            (SUBSCRIPTION_ID, _) => Value::Number(self.varint()?),
+            (CORRELATION_DATA | AUTHENTICATION_DATA, _) => Value::Bytes(self.binary()?),
+            (USER_PROPERTY, _) => Value::Pair(self.string()?, self.string()?),
+            _ => Value::Bytes(self.string()?.as_bytes()),
+        };
+        Some((id, value))
+    }
+
+    /// Reads and checks a list of properties. User properties are always `allowed`.
+    pub(super) fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
+        let malformed = || Reason::malformed("the properties of a packet are not valid");
+        let length = self.varint().ok_or_else(malformed)? as usize;
+        let all = Reader(self.0.split_off(..length).ok_or_else(malformed)?);
+        let (mut rest, mut seen) = (all, 0_u64);
+        while !rest.0.is_empty() {
+            let (id, value) = rest.property().ok_or_else(malformed)?;
+            if id == USER_PROPERTY {
+                continue;
+            }
+            let is_valid = match (id, value) {
+                (RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID, Value::Number(n)) => {
+                    n > 0
+                }
+                (_, Value::Number(number)) if width(id) == Some(1) => number <= 1,
+                (RESPONSE_TOPIC, Value::Bytes(topic)) => is_topic_name(topic),
+                _ => true,
+            };
+            if !allowed.contains(&id) || seen & 1 << id != 0 || !is_valid {
+                let text = format!(
+                    "the property {id} is not allowed here, is repeated, or has a wrong value"
+                );
+                return Err(Reason::protocol(&text));
+            }
+            seen |= 1 << id;
+        }
+        Ok(Properties(all))
+    }
+}
+
+/// Whether a text may be the topic of a PUBLISH packet.
+pub(super) fn is_topic_name(text: &[u8]) -> bool {
+    !text.is_empty() && memchr::memchr2(b'+', b'#', text).is_none()
+}
+
+/// A checked list of properties.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Properties<'a>(Reader<'a>);
+
+impl<'a> Properties<'a> {
+    pub(super) fn iter(self) -> impl Iterator<Item = (u8, Value<'a>)> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || rest.property())
+    }
+
+    pub(super) fn has(self, id: u8) -> bool {
+        self.iter().any(|(known, _)| known == id)
+    }
+
+    pub(super) fn number(self, id: u8) -> Option<u32> {
+        self.iter().find_map(|property| match property {
+            (known, Value::Number(number)) if known == id => Some(number),
+            _ => None,
+        })
+    }
+}
+
+pub(super) fn put_varint(out: &mut Vec<u8>, value: usize) {
+    aklight_common::record::put_varint(out, value as u64);
+}
+
+/// Appends a string or binary data of at most 65,535 bytes.
+pub(super) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend_from_slice(&(bytes.len() as u16).to_be_bytes());
+    out.extend_from_slice(bytes);
+}
+
+pub(super) fn put_property(out: &mut Vec<u8>, id: u8, value: Value<'_>) {
+    out.push(id);
+    match (value, width(id)) {
+        (Value::Number(number), Some(width)) => {
+            out.extend_from_slice(&number.to_be_bytes()[4 - width..])
+        }
+        (Value::Number(number), None) => put_varint(out, number as usize),
+        (Value::Bytes(bytes), _) => put_binary(out, bytes),
+        (Value::Pair(name, value), _) => {
+            put_binary(out, name.as_bytes());
+            put_binary(out, value.as_bytes());
+        }
+    }
+}

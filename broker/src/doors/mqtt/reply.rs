@@ -1,0 +1,177 @@
+//! Encodes the packets for a client, in its version of MQTT and within its limits.
+
+use std::collections::HashMap;
+
+use super::packet::{CONNACK, DISCONNECT, PUBLISH, SUBACK};
+use super::properties::{
+    MAXIMUM_PACKET_SIZE, Properties, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM, TOPIC_ALIAS,
+    TOPIC_ALIAS_MAXIMUM, Value, put_binary, put_property, put_varint, text_of,
+};
+use super::reason::{
+    BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID, MALFORMED_PACKET, NOT_AUTHORIZED,
+    PROTOCOL_ERROR, Reason, SUCCESS, UNSPECIFIED_ERROR, UNSUPPORTED_PROTOCOL_VERSION,
+};
+
+/// The maximum number of messages that are in flight to a client. Each takes some 30 bytes in its saved session.
+const WINDOW_MAX: usize = 256;
+
+/// The maximum number of topic aliases in each direction.
+pub(super) const ALIASES_MAX: u32 = 64;
+
+/// What a client has said about itself.
+pub(super) struct Peer {
+    pub(super) is_v5: bool,
+    /// The number of messages that may be in flight to the client.
+    pub(super) window: usize,
+    packet_bytes_max: usize,
+    wants_reasons: bool,
+    aliases_max: u32,
+    aliases: HashMap<String, u32>,
+}
+
+/// A PUBLISH packet for a client.
+pub(super) struct Outgoing<'a> {
+    /// The bits DUP, QoS and RETAIN.
+    pub(super) flags: u8,
+    pub(super) id: Option<u16>,
+    pub(super) topic: &'a str,
+    pub(super) properties: Vec<u8>,
+    pub(super) payload: &'a [u8],
+}
+
+impl Peer {
+    /// Reads the properties of CONNECT.
+    pub(super) fn new(is_v5: bool, said: Properties<'_>) -> Self {
+        Self {
+            is_v5,
+            window: said
+                .number(RECEIVE_MAXIMUM)
+                .map_or(WINDOW_MAX, |max| WINDOW_MAX.min(max as usize)),
+            packet_bytes_max: said.number(MAXIMUM_PACKET_SIZE).unwrap_or(u32::MAX) as usize,
+            wants_reasons: said.number(REQUEST_PROBLEM) != Some(0),
+            aliases_max: said.number(TOPIC_ALIAS_MAXIMUM).unwrap_or_default().min(ALIASES_MAX),
+            aliases: HashMap::new(),
+        }
+    }
+
+    /// Appends a packet whose properties stand between `head` and `tail`. Returns false, and appends nothing, if it is
+    /// too large for the client.
+    fn put(
+        &self,
+        out: &mut Vec<u8>,
+        first: u8,
+        head: &[u8],
+        properties: &[u8],
+        tail: &[u8],
+    ) -> bool {
+        let (start, length_bytes) = (out.len(), properties.len().max(1).ilog2() as usize / 7 + 1);
+        let between = if self.is_v5 { length_bytes + properties.len() } else { 0 };
+        out.push(first);
+        put_varint(out, head.len() + between + tail.len());
+        out.extend_from_slice(head);
+        if self.is_v5 {
+            put_varint(out, properties.len());
+            out.extend_from_slice(properties);
+        }
+        out.extend_from_slice(tail);
+        let fits = out.len() - start <= self.packet_bytes_max;
+        if !fits {
+            out.truncate(start);
+        }
+        fits
+    }
+
+    /// Appends a packet with a reason string, or without one if that makes it too large.
+    fn put_explained(
+        &self,
+        out: &mut Vec<u8>,
+        first: u8,
+        head: &[u8],
+        text: Option<&str>,
+        tail: &[u8],
+    ) {
+        let mut properties = Vec::new();
+        if let Some(text) = text.and_then(|text| text_of(text.as_bytes())) {
+            put_property(&mut properties, REASON_STRING, Value::Bytes(text.as_bytes()));
+        }
+        if !self.put(out, first, head, &properties, tail) {
+            self.put(out, first, head, &[], tail);
+        }
+    }
+
+    pub(super) fn accept(&self, out: &mut Vec<u8>, is_present: bool, properties: &[u8]) {
+        self.put(out, CONNACK, &[is_present.into(), SUCCESS], properties, &[]);
+    }
+
+    /// Appends the CONNACK that refuses a client.
+    pub(super) fn refuse(&self, out: &mut Vec<u8>, reason: &Reason) {
+        // MQTT 3.1.1 has five codes of its own (section 3.2.2.3), and none for a packet that is not valid.
+        let code = match reason.code {
+            code if self.is_v5 => code,
+            MALFORMED_PACKET | PROTOCOL_ERROR => return,
+            UNSUPPORTED_PROTOCOL_VERSION => 1,
+            CLIENT_IDENTIFIER_NOT_VALID => 2,
+            BAD_USER_NAME_OR_PASSWORD => 4,
+            NOT_AUTHORIZED => 5,
+            _ => 3,
+        };
+        self.put_explained(out, CONNACK, &[0, code], Some(&reason.text), &[]);
+    }
+
+    /// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
+    pub(super) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, refusal: Option<&Reason>) {
+        let [high, low] = id.to_be_bytes();
+        match refusal.filter(|_| self.is_v5) {
+            None => out.extend_from_slice(&[kind, 2, high, low]),
+            Some(Reason { code, text }) => {
+                let text = Some(text.as_str()).filter(|_| self.wants_reasons);
+                self.put_explained(out, kind, &[high, low, *code], text, &[]);
+            }
+        }
+    }
+
+    /// Appends SUBACK or UNSUBACK, with the result for each filter.
+    pub(super) fn ack_filters(
+        &self,
+        out: &mut Vec<u8>,
+        kind: u8,
+        id: u16,
+        results: &[Result<u8, Reason>],
+    ) {
+        let code = |result: &Result<u8, Reason>| match result {
+            Ok(code) => *code,
+            Err(reason) if self.is_v5 => reason.code,
+            Err(_) => UNSPECIFIED_ERROR,
+        };
+        let codes: Vec<_> =
+            results.iter().filter(|_| self.is_v5 || kind == SUBACK).map(code).collect();
+        let refusal = results.iter().find_map(|result| result.as_ref().err());
+        let text = refusal.filter(|_| self.wants_reasons).map(|reason| reason.text.as_str());
+        self.put_explained(out, kind, &id.to_be_bytes(), text, &codes);
+    }
+
+    /// Appends DISCONNECT, which a server may send only in MQTT 5.
+    pub(super) fn disconnect(&self, out: &mut Vec<u8>, reason: &Reason) {
+        if self.is_v5 {
+            self.put_explained(out, DISCONNECT, &[reason.code], Some(&reason.text), &[]);
+        }
+    }
+
+    /// Appends PUBLISH. Returns false if it is too large for the client. The first topics get aliases, if the client
+    /// allows that.
+    pub(super) fn publish(&mut self, out: &mut Vec<u8>, packet: Outgoing<'_>) -> bool {
+        let Outgoing { flags, id, topic, mut properties, payload } = packet;
+        let known = self.aliases.get(topic).copied();
+        let new = Some(self.aliases.len() as u32 + 1)
+            .filter(|next| known.is_none() && *next <= self.aliases_max);
+        if let Some(alias) = known.or(new) {
+            put_property(&mut properties, TOPIC_ALIAS, Value::Number(alias));
+        }
+        let mut head = Vec::with_capacity(topic.len() + 4);
+        put_binary(&mut head, if known.is_some() { b"" } else { topic.as_bytes() });
+        head.extend(id.into_iter().flat_map(u16::to_be_bytes));
+        let fits = self.put(out, PUBLISH | flags, &head, &properties, payload);
+        self.aliases.extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));
+        fits
+    }
+}

@@ -1,0 +1,143 @@
+//! What the cluster remembers of a client between its connections. It holds positions in the log, and no message.
+//!
+//! A step of QoS 2 is saved before the client learns of it (`must_save`), so a broker may die at any time. The progress
+//! of QoS 0 and 1 is saved within a second (`has_changed`), so a crash repeats the messages of that second.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use aklight_common::{Offset, PartitionId};
+use serde::{Deserialize, Serialize};
+
+/// A partition and an offset.
+pub(super) type Position = (u32, u64);
+
+pub(super) fn in_log((partition, offset): Position) -> (PartitionId, Offset) {
+    (PartitionId(partition), Offset(offset))
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Session {
+    /// The subscriptions, by their topic filters. They are boxed, because the map reserves room for eleven.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) subscriptions: BTreeMap<String, Box<Subscription>>,
+    /// For each partition, the first offset that was not sent or skipped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) next: Vec<u64>,
+    /// The messages that are in flight to the client, oldest first.
+    #[serde(skip_serializing_if = "VecDeque::is_empty")]
+    pub(super) sent: VecDeque<Sent>,
+    /// The client's messages with QoS 2 that it has not released: the sequence number for each packet identifier.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) received: BTreeMap<u16, u64>,
+    /// The highest sequence number that was given to a message of the client.
+    pub(super) sequence: u64,
+    /// A random number that names the session in its sequence numbers and in the header for No Local.
+    pub(super) name: u64,
+    #[serde(skip)]
+    pub(super) must_save: bool,
+    #[serde(skip)]
+    pub(super) has_changed: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Subscription {
+    /// The subscription options of MQTT 5 (section 3.8.3.1), with the QoS that was granted.
+    pub(super) options: u8,
+    /// The subscription identifier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) id: Option<u32>,
+    /// The end of each partition when the subscription was made.
+    pub(super) start: Vec<u64>,
+    /// The retained or newest records that must still be sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owed: Option<Owed>,
+}
+
+/// A part of the log.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Owed {
+    /// The first position. Positions are ordered by partition, and then by offset.
+    pub(super) from: Position,
+    /// The end of each partition. Later records are delivered as new ones.
+    pub(super) ends: Vec<u64>,
+}
+
+impl Subscription {
+    pub(super) const fn qos(&self) -> u8 {
+        self.options & 3
+    }
+
+    pub(super) const fn is_no_local(&self) -> bool {
+        self.options & 4 != 0
+    }
+
+    pub(super) const fn keeps_retain_flag(&self) -> bool {
+        self.options & 8 != 0
+    }
+
+    /// Whether retained messages are sent when the subscription is made.
+    pub(super) const fn wants_retained(&self, is_new: bool) -> bool {
+        self.options >> 4 == 0 || self.options >> 4 == 1 && is_new
+    }
+}
+
+/// Why a record is sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Source {
+    Plain,
+    /// A filter that begins with `$last/`. The topic is sent with the same prefix.
+    Last,
+    /// The shared subscription with this filter.
+    Shared(String),
+}
+
+/// When a message gets the flag RETAIN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Retain {
+    Never,
+    AsPublished,
+    Always,
+}
+
+/// A record for a client, and how it is sent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Delivery {
+    pub(super) at: Position,
+    pub(super) source: Source,
+    /// The highest QoS. A message that was published with a lower one keeps that.
+    pub(super) qos: u8,
+    pub(super) retain: Retain,
+    /// The identifiers of the subscriptions that match.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) ids: Vec<u32>,
+}
+
+impl Delivery {
+    /// Returns a delivery that serves no subscription yet.
+    pub(super) const fn new(at: Position, source: Source) -> Self {
+        Self { at, source, qos: 0, retain: Retain::Never, ids: Vec::new() }
+    }
+
+    /// Makes the delivery serve a subscription too.
+    pub(super) fn serve(mut self, subscription: &Subscription) -> Self {
+        self.qos = self.qos.max(subscription.qos());
+        self.ids.extend(subscription.id);
+        if subscription.keeps_retain_flag() {
+            self.retain = Retain::AsPublished;
+        }
+        self
+    }
+}
+
+/// A message that is in flight to the client.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Sent {
+    /// The packet identifier.
+    pub(super) id: u16,
+    /// The message, or `None` once the client has answered PUBREC.
+    pub(super) delivery: Option<Delivery>,
+    /// Whether it was sent on this connection.
+    #[serde(skip)]
+    pub(super) is_current: bool,
+}

@@ -1,0 +1,236 @@
+//! Shared subscriptions (`$share/GROUP/FILTER`), whose members may be connected to any broker.
+//!
+//! A group is a saved state with one position in each partition. Whichever member sees new records assigns them in
+//! turn to the members that are connected and have room. A record stays assigned until its member has acknowledged it.
+//! If that member's connection ends, the record goes to another one. So a group delivers at least once.
+
+use std::collections::{HashSet, VecDeque};
+
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_store::reading::Watch;
+use aklight_store::{Access, ClientState, Saved, StateWatch};
+use serde::{Deserialize, Serialize};
+
+use super::held::SESSION;
+use super::reason::{Reason, SERVER_BUSY};
+use super::session::Position;
+use crate::doors::framed::Common;
+
+/// The kind of saved state.
+const GROUP: &str = "mqtt-share";
+
+/// The maximum number of records that are assigned to one member.
+const ASSIGNED_MAX: usize = 128;
+
+/// The minimum time for which a group is kept after its last change, in milliseconds.
+const KEEP_MS_MIN: u64 = 600_000;
+
+/// How often a member tries to change a group that other brokers are changing too.
+const TRIES: usize = 32;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Group {
+    /// For each partition, the first offset that was never assigned.
+    next: Vec<u64>,
+    /// The records of members that are gone.
+    returned: VecDeque<Position>,
+    members: Vec<Member>,
+    /// The number of the member that gets the next record.
+    turn: usize,
+}
+
+/// A session that has the subscription.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) client_id: String,
+    /// The id of the saved session.
+    pub(super) session: u32,
+    /// The token of the connection, or `None` while the client is away.
+    pub(super) token: Option<u64>,
+    /// The number of messages that may be in flight to the client.
+    pub(super) window: usize,
+    pub(super) assigned: Vec<Position>,
+}
+
+/// What a member does to itself in a group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Connected,
+    Away,
+    Left,
+}
+
+impl Group {
+    /// Takes back the records of members whose connection has ended. Removes those whose session has ended too.
+    fn check_members(&mut self, access: &Access) {
+        let now_ms = access.now_us() / 1000;
+        self.members.retain_mut(|member| {
+            let state = access.own_state(SESSION, &member.client_id).get();
+            let state =
+                state.filter(|state| state.id == member.session && !state.has_expired(now_ms));
+            if member.token != state.as_ref().and_then(|state| Some(state.holder?.token)) {
+                member.token = None;
+                self.returned.extend(member.assigned.drain(..));
+            }
+            state.is_some()
+        });
+    }
+
+    /// Assigns a record to the next member that has room. Returns false if none has.
+    fn assign(&mut self, position: Position) -> bool {
+        let count = self.members.len();
+        let has_room = |member: &Member| {
+            member.token.is_some() && member.assigned.len() < member.window.min(ASSIGNED_MAX)
+        };
+        let mut turns = (0..count).map(|nth| (self.turn + nth) % count);
+        let Some(nth) = turns.find(|nth| has_room(&self.members[*nth])) else { return false };
+        self.members[nth].assigned.push(position);
+        self.turn = nth + 1;
+        true
+    }
+}
+
+/// A connection's part in a group.
+pub(super) struct Membership {
+    pub(super) filter: String,
+    /// Whether [`Self::step`] may have something to do.
+    pub(super) is_due: bool,
+    /// The records that the client is done with, and that the group does not know of yet.
+    pub(super) finished: Vec<Position>,
+    pattern: Pattern,
+    saved: Saved,
+    changes: StateWatch,
+    records: Watch,
+    /// The assigned records that were passed on for delivery.
+    taken: HashSet<Position>,
+    /// For each partition, the offset up to which no record follows the group's position.
+    searched: Vec<u64>,
+}
+
+impl Membership {
+    pub(super) fn new(access: &Access, filter: &str, pattern: Pattern) -> Self {
+        let (saved, records) = (access.own_state(GROUP, filter), access.watch(pattern.clone()));
+        let (changes, searched) = (saved.watch(), vec![0; access.ends().len()]);
+        let (filter, finished, taken) = (filter.to_owned(), Vec::new(), HashSet::new());
+        Self { filter, is_due: true, finished, pattern, saved, changes, records, taken, searched }
+    }
+
+    /// Waits until the group has changed, or the log has new records for it.
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.changes.changed() => {}
+            () = self.records.changed() => {}
+        }
+        self.is_due = true;
+    }
+
+    /// Brings the group up to date. Returns the records that are newly assigned to this member.
+    pub(super) async fn step(
+        &mut self,
+        (common, access): (&Common, &Access),
+        me: &Member,
+        presence: Presence,
+        keep_ms: u64,
+    ) -> Result<Vec<Position>, Reason> {
+        let _turn = common.turn(self.saved.key()).await;
+        for _ in 0..TRIES {
+            let old = self.saved.get();
+            let before: Group = old
+                .as_ref()
+                .and_then(|old| serde_json::from_str(&old.value).ok())
+                .unwrap_or_default();
+            let mut group = self.with_me(access, before.clone(), me, presence);
+            self.distribute(access, &mut group).await?;
+            let keep_ms = old.as_ref().map_or(KEEP_MS_MIN, |old| old.keep_ms).max(keep_ms);
+            let is_old = |old: &ClientState| {
+                old.has_expired((access.now_us() / 1000).saturating_add(keep_ms / 2))
+            };
+            let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
+            if !is_same || old.as_deref().is_some_and(is_old) {
+                let value =
+                    serde_json::to_string(&group).ok().filter(|_| !group.members.is_empty());
+                let new =
+                    value.map(|value| ClientState { value, keep_ms, ..ClientState::default() });
+                if !self.saved.replace(old.as_deref(), new).await? {
+                    continue;
+                }
+            }
+            self.is_due = false;
+            self.finished.drain(..).for_each(|position| _ = self.taken.remove(&position));
+            let own = group.members.iter().filter(|member| member.client_id == me.client_id);
+            let new: Vec<_> = own
+                .flat_map(|it| &it.assigned)
+                .copied()
+                .filter(|it| self.taken.insert(*it))
+                .collect();
+            let ends = access.ends();
+            if new.iter().any(|(partition, offset)| *offset >= ends[*partition as usize].0) {
+                // A member at another broker has assigned records that this broker's copy does not have yet.
+                access.before_comparing().await?;
+            }
+            return Ok(new);
+        }
+        // A member that stays tries again in its next turn.
+        let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
+        (presence == Presence::Connected).then(Vec::new).ok_or_else(busy)
+    }
+
+    /// Returns the group with this member's own changes.
+    fn with_me(&self, access: &Access, mut group: Group, me: &Member, presence: Presence) -> Group {
+        for member in group.members.iter_mut().filter(|member| member.token == me.token) {
+            member.assigned.retain(|position| !self.finished.contains(position));
+        }
+        group.check_members(access);
+        if group.members.is_empty() {
+            group =
+                Group { next: access.ends().iter().map(|end| end.0).collect(), ..Group::default() };
+        }
+        // A connection that has lost its session must not disturb the one that has it now.
+        let holder = access.own_state(SESSION, &me.client_id).get().and_then(|state| state.holder);
+        if holder.map(|holder| holder.token) != me.token {
+            return group;
+        }
+        match (group.members.iter().position(|member| member.client_id == me.client_id), presence) {
+            (None, Presence::Connected) => group.members.push(me.clone()),
+            (None, _) => {}
+            (Some(nth), Presence::Connected) => {
+                (group.members[nth].token, group.members[nth].window) = (me.token, me.window)
+            }
+            (Some(nth), Presence::Away) => {
+                group.members[nth].token = None;
+                group.returned.extend(group.members[nth].assigned.drain(..));
+            }
+            (Some(nth), Presence::Left) => {
+                group.returned.extend(group.members.remove(nth).assigned)
+            }
+        }
+        group
+    }
+
+    /// Assigns returned records, and then new ones, while members have room.
+    async fn distribute(&mut self, access: &Access, group: &mut Group) -> Result<(), Reason> {
+        while let Some(position) = group.returned.front().copied() {
+            if !group.assign(position) {
+                return Ok(());
+            }
+            group.returned.pop_front();
+        }
+        let (filter, count) = (access.filter(&self.pattern)?, self.searched.len());
+        // The first partition could otherwise take all room for as long as it has records.
+        let first = rand::random_range(0..count);
+        for nth in (0..count).map(|nth| (first + nth) % count) {
+            let (from, mut is_found) = (Offset(group.next[nth].max(self.searched[nth])), false);
+            let reading =
+                access.read_from((PartitionId(nth as u32), from), &filter, |offset, _| {
+                    is_found = true;
+                    group.assign((nth as u32, offset.0))
+                });
+            let reached = reading.await?.0;
+            group.next[nth] = reached;
+            if !is_found {
+                self.searched[nth] = reached;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,225 @@
+//! Finds the new records for the subscriptions of a client that are not shared.
+//!
+//! All of them share one position in each partition. A record that matches several is delivered once, with the highest
+//! QoS. A little is read ahead, and the partitions are merged by time. So messages usually arrive in the order in which
+//! they were published, although only the order within a topic is promised.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+
+use aklight_common::record::{ExtrasBuf, Record};
+use aklight_common::tree::PatternTree;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_store::reading::{Batch, Due, Live, Watch};
+use aklight_store::{Access, StoreError};
+use futures_util::future::select_all;
+use tokio::sync::watch;
+
+use super::headers::SENDER;
+use super::names::Kind;
+use super::session::{Delivery, Session, Source, Subscription};
+
+/// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
+const WATCHED_MAX: usize = 32;
+
+/// The memory for the records that are read ahead in one partition, in bytes. One record more may be read.
+pub(super) const AHEAD_BYTES: usize = 256 << 10;
+
+/// A record that was read for a client.
+pub(super) struct Loaded {
+    pub(super) delivery: Delivery,
+    pub(super) time_us: u64,
+    pub(super) topic: String,
+    pub(super) payload: Vec<u8>,
+    pub(super) extras: ExtrasBuf,
+}
+
+impl Loaded {
+    pub(super) fn new(delivery: Delivery, record: &Record<'_>) -> Self {
+        let (topic, payload) = (record.topic.to_owned(), record.payload.to_vec());
+        Self { delivery, time_us: record.time_us, topic, payload, extras: record.extras.to_buf() }
+    }
+
+    /// Returns about how much memory a record takes when it is loaded, in bytes.
+    pub(super) fn bytes(record: &Record<'_>) -> usize {
+        size_of::<Self>() + record.topic.len() + record.payload.len() + record.extras.size()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    /// The plain subscriptions, and those with `$last/`. They are boxed, because each node has room for two.
+    trees: [PatternTree<Box<Subscription>>; 2],
+    live: Live,
+    /// The patterns of `live` and their watches, unless there are too many.
+    watched: Vec<Pattern>,
+    watches: Vec<Watch>,
+    commits: Option<watch::Receiver<u64>>,
+    /// The records that were read ahead, by partition. The list is empty if there are none.
+    ahead: Vec<VecDeque<Loaded>>,
+    /// Whether the log may have more records for the subscriptions.
+    has_more: bool,
+}
+
+impl Subscriptions {
+    /// Adds or replaces a subscription. `next` holds the session's positions, and is empty if it has none.
+    pub(super) fn add(
+        &mut self,
+        access: &Access,
+        (kind, pattern): (Kind, &Pattern),
+        subscription: &Subscription,
+        next: &[u64],
+    ) {
+        let next = match next {
+            _ if !self.live.is_empty() => (0..)
+                .map(|id| self.live.next(PartitionId(id)))
+                .take(subscription.start.len())
+                .collect(),
+            [] => subscription.start.iter().copied().map(Offset).collect(),
+            next => next.iter().copied().map(Offset).collect(),
+        };
+        self.trees[usize::from(kind == Kind::Last)].insert(pattern, Box::new(subscription.clone()));
+        self.live.subscribe(pattern, next);
+        if self.commits.is_none() && !self.watched.contains(pattern) {
+            self.watched.push(pattern.clone());
+            self.watches.push(access.watch(pattern.clone()));
+        }
+        if self.watched.len() > WATCHED_MAX {
+            (self.watched, self.watches, self.commits) =
+                (Vec::new(), Vec::new(), Some(access.commits()));
+        }
+        self.has_more = true;
+    }
+
+    /// Removes a subscription. Records that were read ahead for it are still delivered, as the standard allows.
+    pub(super) fn remove(&mut self, (kind, pattern): (Kind, &Pattern)) {
+        self.trees[usize::from(kind == Kind::Last)].remove(pattern);
+        if self.trees.iter().all(|tree| tree.get(pattern).is_none()) {
+            self.live.unsubscribe(pattern);
+            if let Some(nth) = self.watched.iter().position(|watched| watched == pattern) {
+                self.watched.swap_remove(nth);
+                self.watches.swap_remove(nth);
+            }
+        }
+    }
+
+    /// Whether a subscription with No Local matches a topic.
+    pub(super) fn is_no_local(&self, topic: &str) -> bool {
+        let mut is_found = false;
+        for tree in &self.trees {
+            tree.matches(topic, &mut 0, &mut |subscription| {
+                is_found |= subscription.is_no_local();
+                ControlFlow::Continue(())
+            });
+        }
+        is_found
+    }
+
+    /// Notes in the session where it continues.
+    pub(super) fn note_positions(&self, session: &mut Session, partitions: usize) {
+        let position = |nth: usize| match self.ahead.get(nth).and_then(VecDeque::front) {
+            Some(unsent) => unsent.delivery.at.1,
+            None => self.live.next(PartitionId(nth as u32)).0,
+        };
+        session.next = (0..partitions).filter(|_| !self.live.is_empty()).map(position).collect();
+    }
+
+    /// Whether there may be a record to deliver.
+    pub(super) const fn has_more(&self) -> bool {
+        self.has_more || !self.ahead.is_empty()
+    }
+
+    /// Waits until the log may have new records for the subscriptions. Waits for ever if that is known already.
+    pub(super) async fn changed(&mut self) {
+        match &mut self.commits {
+            _ if self.has_more || self.live.is_empty() => std::future::pending().await,
+            // The sender lives as long as the store.
+            Some(commits) => drop(commits.changed().await),
+            None => drop(
+                select_all(self.watches.iter_mut().map(|watch| Box::pin(watch.changed()))).await,
+            ),
+        }
+        self.has_more = true;
+    }
+
+    /// Returns the oldest record that was read ahead.
+    pub(super) fn pop(&mut self) -> Option<Loaded> {
+        let filled = self.ahead.iter_mut().filter(|ahead| !ahead.is_empty());
+        let oldest = filled.min_by_key(|ahead| ahead[0].time_us)?.pop_front();
+        if self.ahead.iter().all(VecDeque::is_empty) {
+            self.ahead = Vec::new();
+        }
+        oldest
+    }
+
+    /// Reads ahead, if nothing is left of the last time. `name` is the name of the session.
+    pub(super) fn read(&mut self, access: &Access, name: u64) -> Result<(), StoreError> {
+        if !self.ahead.is_empty() || !std::mem::take(&mut self.has_more) || self.live.is_empty() {
+            return Ok(());
+        }
+        let mut reading = Reading {
+            trees: &self.trees,
+            ahead: &mut self.ahead,
+            name,
+            bytes: (PartitionId(0), 0),
+        };
+        let take = &mut |due: &Due<'_>, batch: &Batch| reading.take(due, batch);
+        let pushed = match &mut self.commits {
+            Some(commits) => {
+                commits.mark_unchanged();
+                access.push_batches(&mut self.live, take)?
+            }
+            None => access.push_watched(&mut self.live, &mut self.watches, take)?,
+        };
+        self.has_more = pushed.more;
+        Ok(())
+    }
+}
+
+struct Reading<'a> {
+    trees: &'a [PatternTree<Box<Subscription>>; 2],
+    ahead: &'a mut Vec<VecDeque<Loaded>>,
+    name: u64,
+    /// The partition that is being read, and the memory that its records take.
+    bytes: (PartitionId, usize),
+}
+
+impl Reading<'_> {
+    fn take(&mut self, due: &Due<'_>, batch: &Batch) -> Result<(u64, Offset), StoreError> {
+        if self.bytes.0 != due.partition {
+            self.bytes = (due.partition, 0);
+        }
+        let records = (batch.header.base_offset.0..).zip(batch.records());
+        for (offset, record) in records.skip_while(|(offset, _)| *offset < due.from.0) {
+            if offset > due.from.0 && (self.bytes.1 >= AHEAD_BYTES || due.is_out_of_time()) {
+                return Ok((0, Offset(offset)));
+            }
+            let record = record?;
+            if due.is_wanted(record.topic) {
+                self.keep(due.partition, offset, &record);
+            }
+        }
+        Ok((0, batch.header.end_offset()))
+    }
+
+    fn keep(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
+        let nth = partition.0 as usize;
+        let is_own =
+            record.extras.header(SENDER).is_some_and(|it| it == self.name.to_string().as_bytes());
+        for (tree, source) in self.trees.iter().zip([Source::Plain, Source::Last]) {
+            let mut delivery = None;
+            tree.matches(record.topic, &mut 0, &mut |subscription| {
+                if subscription.start[nth] <= offset && !(is_own && subscription.is_no_local()) {
+                    let new = || Delivery::new((partition.0, offset), source.clone());
+                    delivery = Some(delivery.take().unwrap_or_else(new).serve(subscription));
+                }
+                ControlFlow::Continue(())
+            });
+            if let Some(delivery) = delivery {
+                self.ahead.resize_with(self.ahead.len().max(nth + 1), VecDeque::new);
+                self.ahead[nth].push_back(Loaded::new(delivery, record));
+                self.bytes.1 += Loaded::bytes(record);
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Kafka's sequences, offsets and addresses.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_broker::doors::kafka::batch::{Batches, Producer};
+use aklight_broker::doors::kafka::wire::{Out, Reader};
+use aklight_common::ports;
+use aklight_common::record::{Extras, Stored};
+
+use crate::support::{BrokerProcess, PATIENCE, TWO_SEGMENTS, command, wait_for};
+use crate::{Site, outlive_retention};
+
+pub struct Kafka(TcpStream);
+
+pub fn request(key: i16, version: i16, body: impl FnOnce(&mut Out) -> &mut Out) -> Vec<u8> {
+    let mut out = Out::new(version);
+    body(out.i16(key).i16(version).i32(7).string("test"));
+    out.finish().expect("small")
+}
+
+pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
+    let (mut batches, mut bytes) = (Batches::default(), Vec::new());
+    batches.producer = sequence.map(|sequence| Producer { id: 1, epoch: 0, sequence });
+    let record = Stored {
+        time_us: 0,
+        topic: &b""[..],
+        key: b"",
+        payload: b"x",
+        once: None,
+        extras: Extras::NONE,
+    };
+    (0..count).for_each(|offset| batches.push(&mut bytes, offset, &record, false));
+    batches.close(&mut bytes);
+    bytes
+}
+
+/// Returns a Produce request with a batch for partition 0 of each topic.
+pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
+    request(0, 3, |out| {
+        out.nullable_string(None).i16(-1).i32(0).count(batches.len());
+        batches
+            .iter()
+            .fold(out, |out, (topic, batch)| out.string(topic).count(1).i32(0).bytes(batch))
+    })
+}
+
+impl Kafka {
+    pub fn connect(address: SocketAddr) -> Self {
+        let socket = TcpStream::connect(address).expect("the door is open");
+        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        Self(socket)
+    }
+
+    fn read<T>(&mut self, read: impl FnOnce(&mut Reader<'_>) -> Option<T>) -> T {
+        let mut length = [0; 4];
+        self.0.read_exact(&mut length).expect("a response");
+        let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+        self.0.read_exact(&mut frame).expect("a response");
+        read(&mut Reader { rest: &frame[4..], version: 0 }).expect("a valid response")
+    }
+
+    fn ask<T>(&mut self, request: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Option<T>) -> T {
+        self.0.write_all(request).expect("sent");
+        self.read(read)
+    }
+
+    /// Reads the error code and the offset of each batch of a Produce request.
+    fn produced(&mut self) -> Vec<(i16, i64)> {
+        let topic = |r: &mut Reader<'_>| {
+            let (_name, _partition) = (r.string()?, r.take(8)?);
+            let answer = (r.i16()?, r.i64()?);
+            r.i64().map(|_| answer)
+        };
+        self.read(|r| Some(r.list(topic)?.collect()))
+    }
+
+    pub fn produce(&mut self, topic: &str, sequence: Option<i32>, count: u64) -> (i16, i64) {
+        self.0.write_all(&produce(&[(topic, &batch(sequence, count))])).expect("sent");
+        self.produced()[0]
+    }
+
+    /// Returns the error code, the high watermark, and the offset of the first record.
+    fn fetch(&mut self, topic: &str, offset: i64) -> (i16, i64, Option<i64>) {
+        let request = request(1, 4, |out| {
+            out.i32(-1).i32(0).i32(0).i32(1000).i8(0);
+            out.count(1).string(topic).count(1).i32(0).i64(offset).i32(1000)
+        });
+        self.ask(&request, |r| {
+            let _head = (r.take(8)?, r.string()?, r.take(8)?);
+            Some((r.i16()?, r.i64()?, r.take(16).and_then(|_| r.i64())))
+        })
+    }
+}
+
+#[test]
+fn a_batch_is_stored_once_and_never_after_a_gap() {
+    let site = Site::start(&[]);
+    let mut kafka = Kafka::connect(site.kafka);
+    assert_eq!(kafka.produce("a", Some(2), 2), (45, -1));
+    assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
+    assert_eq!(kafka.produce("b", Some(0), 1), (0, 2), "each topic has its own sequence");
+    let site = site.kill_and_start(&[]);
+    let mut kafka = Kafka::connect(site.kafka);
+    assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
+    assert_eq!(kafka.produce("a", Some(3), 1), (45, -1));
+    assert_eq!(kafka.produce("a", Some(2), 9000), (0, 3));
+    assert_eq!(kafka.produce("a", Some(2), 9000), (46, -1), "too old to know its offset");
+    assert_eq!(kafka.produce("a", None, 1), (0, 9003));
+}
+
+#[test]
+fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
+    let site = Site::start(&[]);
+    let mut kafka = Kafka::connect(site.kafka);
+    assert_eq!(kafka.produce("idle", Some(0), 1).0, 0);
+    let (names, first) =
+        ((0..16_384).map(|n| format!("t{n}")).collect::<Vec<_>>(), batch(Some(0), 1));
+    let batches: Vec<_> = names.iter().map(|name| (name.as_str(), &first[..])).collect();
+    kafka.0.write_all(&produce(&batches)).expect("sent");
+    assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
+    // Both batches are in one request, so the first cannot be stored yet when the second is looked at.
+    kafka
+        .0
+        .write_all(&produce(&[("idle", &batch(Some(1), 1)), ("idle", &batch(Some(2), 1))]))
+        .expect("sent");
+    assert_eq!(kafka.produced(), [(0, 16_385), (56, -1)]);
+    assert_eq!(kafka.produce("idle", Some(2), 1), (0, 16_386));
+}
+
+#[test]
+fn a_damaged_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
+    let site = Site::start(&[]);
+    let (mut kafka, good) = (Kafka::connect(site.kafka), batch(None, 2));
+    let mut bad = good.clone();
+    *bad.last_mut().expect("bytes") ^= 1;
+    kafka
+        .0
+        .write_all(&produce(&[("a", &good), ("b._all_", &good), ("c", &bad), ("d", &good)]))
+        .expect("sent");
+    assert_eq!(kafka.produced(), [(0, 0), (17, -1), (2, -1), (56, -1)]);
+    assert_eq!(kafka.fetch("_all_", 2), (0, 2, None));
+}
+
+#[test]
+fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
+    let site = Site::start(&TWO_SEGMENTS);
+    let (mut kafka, mut nc) = (Kafka::connect(site.kafka), site.broker.connect());
+    assert_eq!(kafka.produce("quiet", None, 1), (0, 0));
+    outlive_retention(&mut nc);
+    let (_, later) = kafka.produce("quiet", None, 1);
+    kafka.produce("filler", None, 1);
+    for name in ["quiet", "quiet._all_"] {
+        assert_eq!(kafka.fetch(name, 1), (0, later + 1, Some(later)));
+        assert_eq!(kafka.fetch(name, later + 1), (0, later + 1, None));
+        assert_eq!(kafka.fetch(name, later + 3).0, 1, "beyond the end of the partition");
+    }
+    assert_eq!((kafka.fetch("filler", 1).0, kafka.fetch("_all_", 1).0), (1, 1));
+}
+
+#[test]
+fn a_commit_is_stored_although_the_client_leaves_at_once() {
+    let site = Site::start(&[]);
+    let commit = request(8, 0, |out| {
+        out.string("g").count(1).string("a/b").count(1).i32(1).i64(42).string("")
+    });
+    Kafka::connect(site.kafka).0.write_all(&commit).expect("sent");
+    let fetch = request(9, 1, |out| out.string("g").count(1).string("a.b").count(1).i32(1));
+    let offset = |site: &Site| {
+        Kafka::connect(site.kafka).ask(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
+    };
+    wait_for("the offset is stored", || offset(&site) == 42);
+    assert_eq!(offset(&site.kill_and_start(&[])), 42);
+}
+
+#[test]
+fn each_listener_names_its_own_address() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let ports = [(); 2].map(|()| ports::reserve(0).expect("a port"));
+    let listen = format!("--kafka-listen={},{}", ports[0], ports[1]);
+    for wrong in ["--kafka-advertise=a:1", "--kafka-advertise=a:1,0.0.0.0:2"] {
+        let said = command(folder.path(), &[&listen, wrong]).output().expect("it runs");
+        assert!(String::from_utf8_lossy(&said.stderr).contains("error: --kafka-advertise"));
+    }
+    let _broker = BrokerProcess::start_with(
+        folder.path(),
+        &[&listen, "--kafka-advertise=inside:1,outside:2"],
+    );
+    let told = ports.map(|port| {
+        let metadata = request(3, 1, |out| out.count(0));
+        Kafka::connect(port).ask(&metadata, |r| {
+            Some(format!("{}:{}", r.take(8).and_then(|_| r.string())?, r.i32()?))
+        })
+    });
+    assert_eq!(told, ["inside:1", "outside:2"]);
+}

@@ -1,0 +1,289 @@
+//! MQTT's sessions, retained messages, wills and rights.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_auth::{ROOT, Secrets};
+use aklight_broker::doors::mqtt::packet::{
+    self, CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC,
+    PUBREL, Packet, SUBACK, SUBSCRIBE,
+};
+use aklight_common::record::put_varint;
+
+use crate::support::cluster::Cluster;
+use crate::support::{PATIENCE, TWO_SEGMENTS, try_http};
+use crate::{Site, outlive_retention};
+
+/// The properties of CONNECT for a session that lasts an hour, and for one message in flight.
+const LASTING: &[u8] = &[0x11, 0, 0, 14, 16];
+const ONE_IN_FLIGHT: &[u8] = &[0x21, 0, 1];
+
+/// The bits of a PUBLISH packet.
+const RETAIN: u8 = 1;
+const QOS_1: u8 = 2;
+const QOS_2: u8 = 4;
+const DUP: u8 = 8;
+
+/// A client of MQTT 5.
+struct Mqtt(TcpStream);
+
+#[derive(Default, Clone, Copy)]
+pub struct Hello<'a> {
+    pub id: &'a str,
+    pub properties: &'a [u8],
+    pub will: Option<&'a str>,
+    pub key: Option<&'a str>,
+}
+
+fn text(text: &str) -> Vec<u8> {
+    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+}
+
+pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let (mut frame, body) = (vec![first], parts.concat());
+    put_varint(&mut frame, body.len() as u64);
+    [frame, body].concat()
+}
+
+pub fn connect(Hello { id, properties, will, key }: Hello<'_>) -> Vec<u8> {
+    let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
+    let will = will.map(|topic| [vec![0], text(topic), text("gone")].concat()).unwrap_or_default();
+    let head = [5, flags, 0, 0, properties.len() as u8];
+    frame(
+        CONNECT,
+        &[&text("MQTT"), &head, properties, &text(id), &will, &key.map(text).unwrap_or_default()],
+    )
+}
+
+pub fn publish(flags: u8, topic: &str, payload: &str) -> Vec<u8> {
+    let id: &[u8] = if flags & (QOS_1 | QOS_2) == 0 { &[] } else { &[0, 1] };
+    frame(PUBLISH | flags, &[&text(topic), id, &[0], payload.as_bytes()])
+}
+
+pub fn subscribe(filter: &str, qos: u8) -> Vec<u8> {
+    frame(SUBSCRIBE, &[&[0, 1, 0], &text(filter), &[qos]])
+}
+
+fn ack(kind: u8, id: u16) -> Vec<u8> {
+    frame(kind, &[&id.to_be_bytes()])
+}
+
+impl Mqtt {
+    /// Connects. Also returns the flag Session Present and the reason code.
+    fn try_connect(address: SocketAddr, hello: Hello<'_>) -> (Self, [u8; 2]) {
+        let mut this = Self(TcpStream::connect(address).expect("the door is open"));
+        this.0.set_read_timeout(Some(PATIENCE)).expect("set");
+        let answer = this.ask(&connect(hello));
+        assert_eq!(answer[0], CONNACK);
+        let at = 2 + usize::from(answer[1] >> 7);
+        (this, [answer[at], answer[at + 1]])
+    }
+
+    fn connect(address: SocketAddr, hello: Hello<'_>) -> Self {
+        let (this, [_, reason]) = Self::try_connect(address, hello);
+        assert_eq!(reason, 0);
+        this
+    }
+
+    fn send(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).expect("sent");
+    }
+
+    fn next(&mut self) -> Vec<u8> {
+        let mut frame = Vec::new();
+        while packet::length(&frame).expect("valid") != Some(frame.len()) {
+            let mut byte = [0];
+            self.0.read_exact(&mut byte).expect("a packet");
+            frame.push(byte[0]);
+        }
+        frame
+    }
+
+    fn ask(&mut self, bytes: &[u8]) -> Vec<u8> {
+        self.send(bytes);
+        self.next()
+    }
+
+    fn publish(&mut self, flags: u8, topic: &str, payload: &str) {
+        assert_eq!(self.ask(&publish(QOS_1 | flags, topic, payload)), ack(PUBACK, 1));
+    }
+
+    /// Returns the reason code.
+    fn subscribe(&mut self, filter: &str, qos: u8) -> u8 {
+        let answer = self.ask(&subscribe(filter, qos));
+        assert_eq!(answer[0], SUBACK);
+        answer[answer.len() - 1]
+    }
+
+    /// Returns the next message as `topic=payload`, and its packet identifier.
+    fn message(&mut self) -> (String, u16) {
+        let frame = self.next();
+        let Ok(Packet::Publish { id, message }) = packet::decode(&frame, true) else {
+            panic!("{frame:?}")
+        };
+        (format!("{}={}", message.topic, message.payload.escape_ascii()), id)
+    }
+
+    fn take(&mut self) -> String {
+        let (message, id) = self.message();
+        if id != 0 {
+            self.send(&ack(PUBACK, id));
+        }
+        message
+    }
+}
+
+#[test]
+fn retained_messages_outlive_retention_and_a_kill() {
+    let site = Site::start(&TWO_SEGMENTS);
+    let mut writer = Mqtt::connect(site.mqtt, Hello::default());
+    for (flags, topic, payload) in [
+        (RETAIN, "r/a", "old"),
+        (RETAIN, "r/a", "1"),
+        (0, "r/a", "passing"),
+        (RETAIN, "r/cleared", "x"),
+        (RETAIN, "r/cleared", ""),
+    ] {
+        writer.publish(flags, topic, payload);
+    }
+    // These are too large to be read at once, so the slow client has listed them before retention moves them.
+    let large = "x".repeat(150_000);
+    (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
+    let mut slow =
+        Mqtt::connect(site.mqtt, Hello { properties: ONE_IN_FLIGHT, ..Hello::default() });
+    slow.subscribe("large/#", 1);
+    outlive_retention(&mut site.broker.connect());
+    let mut taken = [(); 4].map(|()| slow.take().replace(&large, "large"));
+    taken.sort();
+    assert_eq!(taken, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
+    site.broker.connect().refused("PRODUCE|$retained||x", "forbidden");
+    let site = site.kill_and_start(&TWO_SEGMENTS);
+    let mut reader = Mqtt::connect(site.mqtt, Hello::default());
+    reader.subscribe("r/#", 1);
+    assert_eq!(reader.take(), "r/a=1");
+    assert_eq!(reader.ask(&[PINGREQ, 0]), [PINGRESP, 0]);
+}
+
+#[test]
+fn both_directions_of_qos_2_continue_after_a_kill() {
+    let site = Site::start(&[]);
+    let [writer, reader] =
+        ["w", "r"].map(|id| Hello { id, properties: LASTING, ..Hello::default() });
+    let (mut writing, mut reading) =
+        (Mqtt::connect(site.mqtt, writer), Mqtt::connect(site.mqtt, reader));
+    reading.subscribe("t", 2);
+    assert_eq!(writing.ask(&publish(QOS_2, "t", "1")), ack(PUBREC, 1));
+    let (_, id) = reading.message();
+    let site = site.kill_and_start(&[]);
+    let (mut writing, mut reading) =
+        (Mqtt::connect(site.mqtt, writer), Mqtt::connect(site.mqtt, reader));
+    assert_eq!(reading.message(), ("t=1".to_owned(), id));
+    assert_eq!(reading.ask(&ack(PUBREC, id)), ack(PUBREL, id));
+    assert_eq!(writing.ask(&publish(QOS_2 | DUP, "t", "1")), ack(PUBREC, 1));
+    assert_eq!(writing.ask(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
+    let site = site.kill_and_start(&[]);
+    let (mut writing, mut reading) =
+        (Mqtt::connect(site.mqtt, writer), Mqtt::connect(site.mqtt, reader));
+    assert_eq!(reading.next(), ack(PUBREL, id));
+    // The same packet identifier now names a new message, whose first attempt was lost.
+    assert_eq!(writing.ask(&publish(QOS_2 | DUP, "t", "2")), ack(PUBREC, 1));
+    assert_eq!(reading.message().0, "t=2");
+    assert_eq!(site.broker.connect().listing("TOPICS|t")[0], "TOPIC|t|2");
+}
+
+#[test]
+fn a_packet_identifier_of_zero_ends_only_its_connection() {
+    let site = Site::start(&[]);
+    for flags in [QOS_1, QOS_2] {
+        let answer = Mqtt::connect(site.mqtt, Hello::default())
+            .ask(&frame(PUBLISH | flags, &[&text("t"), &[0, 0, 0]]));
+        assert_eq!([answer[0], answer[2]], [DISCONNECT, 0x81]);
+    }
+}
+
+#[test]
+fn a_shared_backlog_does_not_starve_other_subscriptions() {
+    let site = Site::start(&[]);
+    let mut worker =
+        Mqtt::connect(site.mqtt, Hello { properties: ONE_IN_FLIGHT, ..Hello::default() });
+    worker.subscribe("stop", 1);
+    worker.send(&[subscribe("$share/g/job", 1), publish(0, "job", "first")].concat());
+    assert_eq!(worker.next()[0], SUBACK);
+    let mut writer = Mqtt::connect(site.mqtt, Hello::default());
+    (0..20).for_each(|_| writer.publish(0, "job", "later"));
+    writer.publish(0, "stop", "now");
+    // The broker wakes subscribers after it has answered the writer. A second record gives it time for that.
+    writer.publish(0, "job", "later");
+    let taken = [(); 10].map(|()| worker.take());
+    assert!(taken[0] == "job=first" && taken.contains(&"stop=now".to_owned()), "{taken:?}");
+}
+
+#[test]
+fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
+    let mut cluster = Cluster::planned(3, &["--mqtt-listen=127.0.0.1:0"]);
+    (1..=3).for_each(|id| cluster.spawn(id));
+    let doors = [1, 2, 3].map(|id| {
+        let line = cluster.process(id).wait_for_log("MQTT clients connect to ");
+        line.split(' ').find_map(|word| word.parse::<SocketAddr>().ok()).expect(&line)
+    });
+    cluster.wait_until_ready();
+    let names: Vec<_> = (0..8).map(|n| format!("status/{n}")).collect();
+    let hellos = names.iter().map(|id| Hello { id, will: Some(id), ..Hello::default() });
+    let admitted = |door, hello| {
+        crate::support::wait_until("a broker admits the client", || {
+            Some(Mqtt::try_connect(door, hello)).filter(|(_, said)| said[1] == 0).map(|it| it.0)
+        })
+    };
+    let first: Vec<_> = hellos.clone().map(|hello| admitted(doors[0], hello)).collect();
+    cluster.process(1).signal("-STOP");
+    drop(first);
+    let _back: Vec<_> = hellos.map(|hello| admitted(doors[1], hello)).collect();
+    let wills = |cluster: &Cluster| cluster.nc(2).listing("TOPICS|status/#");
+    let before = wills(&cluster);
+    assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
+    cluster.process(1).signal("-CONT");
+    crate::support::wait_for("the old connections have ended", || {
+        cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
+    });
+    assert_eq!(wills(&cluster), before);
+}
+
+#[test]
+fn rights_limit_a_client_and_accounts_have_their_own_client_ids() {
+    let site = Site::start(&["--closed"]);
+    let secrets =
+        Secrets::read(&site.folder.path().join("cluster.secret")).expect("read").expect("there");
+    let root = secrets.key(ROOT, 0);
+    let http = |method: &str, path: &str, body: &str| {
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
+        );
+        try_http(site.broker.http, &head, body).expect("served").1
+    };
+    let made =
+        http("POST", "/auth/keys", r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
+    let key = serde_json::from_str::<serde_json::Value>(&made).expect(&made)["key"]
+        .as_str()
+        .expect(&made)
+        .to_owned();
+    let lamp = Hello { id: "same", key: Some(&key), ..Hello::default() };
+    for (hello, reason) in [
+        (Hello::default(), 0x87),
+        (Hello { key: Some("lamp.wrong"), ..lamp }, 0x86),
+        (Hello { will: Some("other"), ..lamp }, 0x87),
+    ] {
+        assert_eq!(Mqtt::try_connect(site.mqtt, hello).1, [0, reason]);
+    }
+    let mut admin = Mqtt::connect(site.mqtt, Hello { key: Some(&root), ..lamp });
+    admin.publish(RETAIN, "hidden", "1");
+    admin.subscribe("own/#", 1);
+    let mut limited = Mqtt::connect(site.mqtt, Hello { will: Some("own/will"), ..lamp });
+    assert_eq!(limited.ask(&publish(QOS_1, "other", ""))[4], 0x87);
+    assert_eq!((limited.subscribe("hidden", 1), limited.subscribe("#", 1)), (0x87, 1));
+    admin.publish(0, "hidden", "2");
+    admin.publish(0, "shown/a", "3");
+    assert_eq!(limited.take(), "shown/a=3");
+    http("DELETE", "/auth/keys/lamp", "");
+    assert_eq!(limited.next()[0], DISCONNECT);
+    assert_eq!(admin.message().0, "own/will=gone");
+}

@@ -1,0 +1,206 @@
+//! A simulated Kafka client. It is an idempotent producer with several batches in flight, and reads its topic back.
+//!
+//! The oracle checks that its records are stored once, where the answers say. The client itself checks that they are
+//! read in their order, and that a committed offset is not lost.
+
+use std::collections::{HashSet, VecDeque};
+
+use aklight_broker::doors::kafka::batch::{Batch, Batches, Producer};
+use aklight_broker::doors::kafka::wire::{Out, Reader, length};
+use aklight_common::record::{Extras, Stored};
+use aklight_common::{Offset, PartitionId};
+use aklight_oracle::{Once, Outcome, RecordId};
+
+use super::frames::{Frames, Stop, expect, keep_conversing};
+use super::{Kit, number_in};
+use crate::gates::Protocol;
+
+/// The topic, by its number and in Kafka's spelling.
+const TOPIC: (u16, &str) = (3, "t.3");
+
+/// The keys of the requests that the client sends.
+const PRODUCE: i16 = 0;
+const FETCH: i16 = 1;
+const OFFSET_COMMIT: i16 = 8;
+const OFFSET_FETCH: i16 = 9;
+
+/// The number of batches in flight.
+const FLIGHTS_MAX: usize = 4;
+
+#[derive(Default)]
+struct Client {
+    partition: i32,
+    sequence: i32,
+    /// The batches without an acknowledgement, each with its first sequence number.
+    unacknowledged: VecDeque<(i32, Vec<RecordId>)>,
+    /// The records that were sent and not read yet, in their order.
+    unread: VecDeque<RecordId>,
+    own: HashSet<RecordId>,
+    position: i64,
+    committed: i64,
+}
+
+/// Writes to a partition and reads it, until the simulation tells clients to stop.
+pub async fn run(partition: i32, mut kit: Kit) {
+    let mut client = Client { partition, committed: -1, ..Client::default() };
+    keep_conversing(&mut kit, Protocol::Kafka, async move |kit, mut frames| {
+        for _ in 0..kit.dice.between(1, 60) {
+            client.produce(kit, &mut frames).await?;
+            client.fetch(&mut frames).await?;
+            if kit.dice.once_in(10) {
+                client.commit(&mut frames).await?;
+            }
+            kit.pause_ms(1, 50).await;
+        }
+        Ok(kit.is_draining() && client.unread.is_empty())
+    })
+    .await;
+}
+
+impl Client {
+    /// Sends a request about the client's partition. `head` writes the fields before the topic, and `tail` those after
+    /// the partition's number.
+    async fn ask(
+        &self,
+        frames: &mut Frames,
+        (key, version): (i16, i16),
+        head: impl FnOnce(&mut Out) -> &mut Out,
+        tail: impl FnOnce(&mut Out) -> &mut Out,
+    ) -> Result<(), Stop> {
+        let mut out = Out::new(version);
+        head(out.i16(key).i16(version).i32(0).string("sim"));
+        tail(out.count(1).string(TOPIC.1).count(1).i32(self.partition));
+        frames.send(&out.finish().unwrap_or_default()).await
+    }
+
+    /// Reads the answer to such a request. `read` gets the fields after the partition's number.
+    async fn answer<T>(
+        frames: &mut Frames,
+        head_bytes: usize,
+        read: impl FnOnce(&mut Reader<'_>) -> Option<T>,
+    ) -> Result<T, Stop> {
+        let frame = frames.next(length).await?;
+        let mut r = Reader { rest: &frame, version: 0 };
+        let before = r.take(8 + head_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
+        before
+            .and_then(|_| read(&mut r))
+            .ok_or_else(|| Stop::Broken("a Kafka response is not valid".to_owned()))
+    }
+
+    async fn produce(&mut self, kit: &mut Kit, frames: &mut Frames) -> Result<(), Stop> {
+        while !kit.is_draining() && self.unacknowledged.len() < FLIGHTS_MAX {
+            let once = Some(Once { producer: 100, sequence: 0 });
+            let new = || kit.teller.send(frames.number, 0, TOPIC.0, once);
+            let records: Vec<_> =
+                std::iter::repeat_with(new).take(1 + self.own.len() / 7 % 3).collect();
+            self.unread.extend(&records);
+            self.own.extend(&records);
+            let count = records.len() as i32;
+            self.unacknowledged.push_back((self.sequence, records));
+            self.sequence += count;
+        }
+        for (sequence, records) in &self.unacknowledged {
+            let mut batches = Batches::default();
+            batches.producer = Some(Producer { id: 7, epoch: 0, sequence: *sequence });
+            let mut bytes = Vec::new();
+            for (offset, record) in (0..).zip(records) {
+                let text = record.0.to_string();
+                let (topic, payload, extras) = (&b""[..], text.as_bytes(), Extras::NONE);
+                batches.push(
+                    &mut bytes,
+                    offset,
+                    &Stored { time_us: 0, topic, key: b"", payload, once: None, extras },
+                    false,
+                );
+            }
+            batches.close(&mut bytes);
+            self.ask(
+                frames,
+                (PRODUCE, 3),
+                |out| out.nullable_string(None).i16(-1).i32(0),
+                |out| out.bytes(&bytes),
+            )
+            .await?;
+        }
+        while let Some((sequence, records)) = self.unacknowledged.front() {
+            let (code, first) = Self::answer(frames, 0, |r| r.i16().zip(r.i64())).await?;
+            // A client gives up if the oldest batch in flight is out of order.
+            expect(code != 45, || {
+                format!("Kafka: the batch with the sequence {sequence} is refused as out of order")
+            })?;
+            if code != 0 {
+                return Err(Stop::Lost);
+            }
+            for (offset, record) in (first.cast_unsigned()..).zip(records) {
+                kit.teller.answered(
+                    *record,
+                    Outcome::Acked(PartitionId(self.partition.cast_unsigned()), Offset(offset)),
+                );
+            }
+            self.unacknowledged.pop_front();
+        }
+        Ok(())
+    }
+
+    async fn fetch(&mut self, frames: &mut Frames) -> Result<(), Stop> {
+        let limits = (1 << 16, self.position);
+        self.ask(
+            frames,
+            (FETCH, 4),
+            |out| out.i32(-1).i32(20).i32(1).i32(limits.0).i8(0),
+            |out| out.i64(limits.1).i32(limits.0),
+        )
+        .await?;
+        let (code, bytes) = Self::answer(frames, 4, |r| {
+            Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
+        })
+        .await?;
+        expect(code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
+        let (mut rest, mut read) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let mut r = Reader { rest, version: 0 };
+            let mut head = || Some((r.i64()?, r.i32()?, r.take(11).and_then(|_| r.i32())?));
+            let (first, size, last) =
+                head().ok_or_else(|| Stop::Broken("Kafka: a batch is cut".to_owned()))?;
+            let batch = Batch::read(rest.split_off(..12 + size as usize).unwrap_or_default(), 0)
+                .and_then(|batch| {
+                    batch.for_each(|entry| {
+                        read.push(RecordId(number_in(entry.payload, "", u64::MAX)));
+                        Ok(())
+                    })
+                });
+            batch.map_err(|refusal| Stop::Broken(format!("Kafka: {refusal}")))?;
+            self.position = first + i64::from(last) + 1;
+        }
+        for record in read.into_iter().filter(|record| self.own.contains(record)) {
+            let next = self.unread.pop_front();
+            expect(next == Some(record), || {
+                format!("Kafka: {record} is read instead of {next:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Asks for the committed offset, and commits the position. Only the coordinator accepts that.
+    async fn commit(&mut self, frames: &mut Frames) -> Result<(), Stop> {
+        let group = format!("g{}", self.partition);
+        self.ask(frames, (OFFSET_FETCH, 1), |out| out.string(&group), |out| out).await?;
+        let (offset, code) =
+            Self::answer(frames, 0, |r| Some((r.i64()?, r.string().and_then(|_| r.i16())?)))
+                .await?;
+        expect(code != 0 || offset >= self.committed, || {
+            format!("Kafka: {} was committed, and {offset} is stored", self.committed)
+        })?;
+        self.ask(
+            frames,
+            (OFFSET_COMMIT, 0),
+            |out| out.string(&group),
+            |out| out.i64(self.position).string(""),
+        )
+        .await?;
+        if Self::answer(frames, 0, |r| r.i16()).await? == 0 {
+            self.committed = self.position;
+        }
+        Ok(())
+    }
+}

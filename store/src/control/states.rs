@@ -1,0 +1,151 @@
+//! Looks after the saved states of clients that are gone (`sessions/states.rs`).
+//!
+//! ```text
+//! held ──the connection or its broker is gone──▶ released ──delay──▶ will stored ──keep time──▶ deleted
+//! ```
+//!
+//! A connection normally releases its state itself. Otherwise its broker does that, for example after a restart. The
+//! leader of the metadata takes all other steps. A will is stored before it is removed, so a crash may repeat it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::BrokerId;
+use tokio::time::{Instant, sleep};
+
+use crate::error::StoreError;
+use crate::read::barrier::READ_WAIT;
+use crate::replication::Role;
+use crate::sessions::{ClientState, Holder, MetaCommand, SessionError, StateChange, Will};
+use crate::store::Store;
+use crate::writer::Writer;
+
+/// The pause between two rounds. Wills and sessions are timed in whole seconds.
+const ROUND: Duration = Duration::from_millis(500);
+
+/// For how many rounds a broker must be shown as dead before its clients count as gone. A broker that has just
+/// started, or was suspended, shows all others as dead for a moment.
+const DEAD_ROUNDS: u32 = 3;
+
+/// The size in bytes of the states that one command changes.
+const COMMAND_BYTES: u64 = 2 << 20;
+
+/// An expired state is deleted after a tenth of its keep time, but at most after this time. The wait does not depend on
+/// the wall clock, so a wrong clock does not delete states at once.
+const GRACE_MAX: Duration = Duration::from_hours(48);
+
+/// Runs until the broker stops.
+pub async fn keep_states(store: Arc<Store>) {
+    let mut keeper = Keeper { store: &store, dead: BTreeMap::new(), expired: HashMap::new() };
+    let rounds = async {
+        loop {
+            sleep(ROUND).await;
+            if let Err(error) = keeper.round().await {
+                tracing::debug!(%error, "the states of clients that are gone cannot be changed yet");
+            }
+        }
+    };
+    store.stopping.run_until_cancelled(rounds).await;
+}
+
+/// Stores wills. A will that the cluster refuses, for example because its queue is full, is reported and dropped.
+///
+/// # Errors
+/// When it is not certain that the other wills are stored.
+pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), StoreError> {
+    let mut writer = Writer::new(store.clone(), None);
+    for will in wills {
+        if let Some(Err(error)) = will.show(|record| writer.add_by_topic(record)) {
+            store.events.warn("will", format!("the will of a client is not stored: {error}"));
+        }
+    }
+    writer.store().await
+}
+
+struct Keeper<'a> {
+    store: &'a Arc<Store>,
+    /// For how many rounds each broker that holds a state has been shown as dead.
+    dead: BTreeMap<u64, u32>,
+    /// When each expired state was first seen, by its version.
+    expired: HashMap<u64, Instant>,
+}
+
+/// What happens to a state next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Release,
+    StoreWill,
+    Delete,
+}
+
+impl Keeper<'_> {
+    async fn round(&mut self) -> Result<(), StoreError> {
+        let Store { sessions, pulse, .. } = &**self.store;
+        self.dead.retain(|broker, _| !pulse.is_alive(BrokerId(*broker)));
+        self.dead.values_mut().for_each(|rounds| *rounds = rounds.saturating_add(1));
+        if self.due().is_empty() {
+            return Ok(());
+        }
+        // An outdated copy would store the wills of clients that have come back.
+        sessions.group().barrier(READ_WAIT).await.map_err(SessionError::from)?;
+        let (mut changes, mut wills, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let due = self.due();
+        for (nth, (key, old, step)) in due.iter().enumerate() {
+            let version = rand::random::<u64>().max(1);
+            let new = ClientState { version, holder: None, ..(**old).clone() };
+            let state = match step {
+                Step::Release => Some(ClientState { since_ms: self.now_ms(), ..new }),
+                Step::StoreWill => Some(ClientState { will: None, ..new }),
+                Step::Delete => None,
+            };
+            wills.extend(old.will.as_ref().filter(|_| *step == Step::StoreWill));
+            let state = state.map(Arc::new);
+            changes.push(StateChange { key: key.clone(), replaces: old.version, state });
+            bytes += old.bytes;
+            if bytes >= COMMAND_BYTES || nth + 1 == due.len() {
+                store_wills(self.store, &std::mem::take(&mut wills)).await?;
+                sessions.write(&MetaCommand::States(std::mem::take(&mut changes))).await?;
+                bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.store.stamp.now_us() / 1000
+    }
+
+    /// Returns the states whose next step is due, and is this broker's to take.
+    fn due(&mut self) -> Vec<(String, Arc<ClientState>, Step)> {
+        let sessions = &self.store.sessions;
+        let leads = matches!(sessions.group().role(), Role::Leads(_));
+        let (now_ms, now) = (self.now_ms(), Instant::now());
+        let (seen, mut due) = (std::mem::take(&mut self.expired), Vec::new());
+        sessions.metadata().states(|table| {
+            self.store.stats.client_states.set(table.len().try_into().unwrap_or(i64::MAX));
+            for (key, state) in table.below("") {
+                let step = match state.holder {
+                    Some(holder) => self.is_gone(holder, leads).then_some(Step::Release),
+                    None if state.due_will(now_ms).is_some() => leads.then_some(Step::StoreWill),
+                    None if state.has_expired(now_ms) => {
+                        let since = seen.get(&state.version).copied().unwrap_or(now);
+                        self.expired.insert(state.version, since);
+                        let grace = Duration::from_millis(state.keep_ms / 10).min(GRACE_MAX);
+                        (leads && now.duration_since(since) >= grace).then_some(Step::Delete)
+                    }
+                    None => None,
+                };
+                due.extend(step.map(|step| (key.clone(), state.clone(), step)));
+            }
+        });
+        due
+    }
+
+    fn is_gone(&mut self, holder: Holder, leads: bool) -> bool {
+        if holder.broker == self.store.broker.0 {
+            return !self.store.holders.lock().contains(&holder.token);
+        }
+        *self.dead.entry(holder.broker).or_default() >= DEAD_ROUNDS && leads
+    }
+}

@@ -1,0 +1,178 @@
+//! The retained record of each topic: the newest one that has the header [`RETAIN`]. An empty payload clears it.
+//!
+//! Retention must not delete a retained record, so a copy is appended to the topic [`COPIES`] first. The key of a copy
+//! names the offset that it replaces. A copy has no effect if the topic has a newer retained record by then, so any
+//! broker may write one at any time.
+//!
+//! A snapshot holds the present table, which ignores the records that it already covers.
+
+use aklight_common::record::Record;
+use aklight_common::tree::TopicTree;
+use aklight_common::{Offset, Pattern};
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+
+/// The header that makes a record the retained one of its topic. Its value is empty, or the number of seconds for
+/// which the record is kept.
+pub const RETAIN: &str = "aklight.retain";
+
+/// The topic of the copies. Only brokers write to it.
+pub const COPIES: &str = "$retained";
+
+/// Where a retained record is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Position {
+    /// The offset of the record, or of its newest copy.
+    now: u64,
+    /// The offset at which the record was first stored.
+    first: u64,
+}
+
+/// The retained records of a partition.
+#[derive(Debug, Default)]
+pub struct Retained(RwLock<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    positions: TopicTree<Position>,
+    /// The records before this offset are applied.
+    next: u64,
+}
+
+/// The retained records in the form in which a checkpoint saves them.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedRetained {
+    positions: Vec<(String, Position)>,
+    next: u64,
+}
+
+/// Returns the key for the copy of a record. `offset` is where the record, or its previous copy, is stored.
+pub fn key_of_copy(offset: Offset, time_us: u64, topic: &str) -> String {
+    format!("{offset}/{time_us}/{topic}")
+}
+
+fn read_key(key: &[u8]) -> Option<(u64, u64, &str)> {
+    let mut parts = std::str::from_utf8(key).ok()?.splitn(3, '/');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?))
+}
+
+/// Returns a copy with the topic and the time of its original. Returns any other record unchanged.
+pub fn original<'a>(record: &Record<'a>) -> Record<'a> {
+    match Some(record.key).filter(|_| record.topic == COPIES).and_then(read_key) {
+        Some((_, time_us, topic)) => Record { time_us, topic, key: b"", ..*record },
+        None => *record,
+    }
+}
+
+impl Retained {
+    /// Applies a committed record.
+    pub(super) fn apply(&self, offset: Offset, record: &Record<'_>) {
+        if record.extras.header(RETAIN).is_none() {
+            return;
+        }
+        let mut table = self.0.write();
+        if offset.0 < table.next {
+            return;
+        }
+        table.next = offset.0 + 1;
+        let (topic, first) = if record.topic == COPIES {
+            let Some((replaced, _, topic)) = read_key(record.key) else { return };
+            let known = table.positions.get(topic).filter(|known| known.now == replaced);
+            let Some(known) = known else { return };
+            (topic, known.first)
+        } else {
+            (record.topic, offset.0)
+        };
+        if record.payload.is_empty() {
+            table.positions.remove(topic);
+        } else {
+            table.positions.insert(topic, Position { now: offset.0, first });
+        }
+    }
+
+    /// Calls `visit` for each retained record that matches a pattern and was first stored before `end`. It gets the
+    /// topic, the offset at which the record was first stored, and its present offset.
+    pub fn matching(
+        &self,
+        pattern: &Pattern,
+        end: Offset,
+        mut visit: impl FnMut(&str, Offset, Offset),
+    ) {
+        self.0.read().positions.matching(pattern, &mut |topic, position| {
+            if position.first < end.0 {
+                visit(topic, Offset(position.first), Offset(position.now));
+            }
+        });
+    }
+
+    /// Returns the retained records that lie before an offset, with their topics, in the order of the log.
+    pub fn before(&self, end: Offset) -> Vec<(Offset, String)> {
+        let mut found = Vec::new();
+        self.0.read().positions.for_each(&mut |topic, position| {
+            found.extend((position.now < end.0).then(|| (Offset(position.now), topic.to_owned())));
+        });
+        found.sort_unstable();
+        found
+    }
+
+    /// Returns the table for a checkpoint, or `None` if no record was ever retained.
+    pub(super) fn save(&self) -> Option<SavedRetained> {
+        let (table, mut positions) = (self.0.read(), Vec::new());
+        table.positions.for_each(&mut |topic, at| positions.push((topic.to_owned(), *at)));
+        (table.next > 0).then_some(SavedRetained { positions, next: table.next })
+    }
+
+    /// Replaces the table by that of a checkpoint.
+    pub(super) fn restore(&self, saved: Option<SavedRetained>) {
+        let mut table = Table::default();
+        if let Some(SavedRetained { positions, next }) = saved {
+            table.next = next;
+            for (topic, position) in positions {
+                table.positions.insert(&topic, position);
+            }
+        }
+        *self.0.write() = table;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::record::ExtrasBuf;
+
+    use super::*;
+
+    fn apply(table: &Retained, offset: u64, topic: &str, key: &str, payload: &str) {
+        let mut extras = ExtrasBuf::default();
+        extras.push(RETAIN, b"");
+        let record = Record::new(topic, key.as_bytes(), payload.as_bytes());
+        table.apply(Offset(offset), &Record { extras: extras.get(), ..record });
+    }
+
+    fn offsets(table: &Retained) -> Vec<u64> {
+        table.before(Offset(u64::MAX)).into_iter().map(|(offset, _)| offset.0).collect()
+    }
+
+    #[test]
+    fn a_late_copy_replaces_no_newer_record_and_revives_no_cleared_one() {
+        let table = Retained::default();
+        apply(&table, 1, "a", "", "old");
+        apply(&table, 2, COPIES, &key_of_copy(Offset(1), 0, "a"), "old");
+        assert_eq!(offsets(&table), [2]);
+        apply(&table, 3, "a", "", "new");
+        apply(&table, 4, COPIES, &key_of_copy(Offset(2), 0, "a"), "old");
+        assert_eq!(offsets(&table), [3]);
+        apply(&table, 5, "a", "", "");
+        apply(&table, 6, COPIES, &key_of_copy(Offset(3), 0, "a"), "new");
+        assert!(offsets(&table).is_empty());
+    }
+
+    #[test]
+    fn a_restored_table_ignores_the_records_that_it_covers() {
+        let (table, restored) = (Retained::default(), Retained::default());
+        apply(&table, 1, "a", "", "old");
+        apply(&table, 3, "a", "", "new");
+        restored.restore(table.save());
+        apply(&restored, 1, "a", "", "old");
+        assert_eq!(offsets(&restored), [3]);
+    }
+}

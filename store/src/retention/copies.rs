@@ -1,0 +1,95 @@
+//! Copies retained records to the end of their partition, before retention deletes them.
+
+use std::collections::BTreeMap;
+
+use aklight_common::Offset;
+use aklight_common::record::{Body, BodyBuilder, ExtrasBuf, Record};
+
+use crate::error::StoreError;
+use crate::partition::retained::{COPIES, RETAIN, key_of_copy, original};
+use crate::partition::{Partition, Partitions};
+use crate::read::barrier::READ_WAIT;
+use crate::read::reader;
+
+/// The size in bytes from which a batch of copies is closed.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// If a log holds little but copies, writing them again frees no space. They are then written at most this often, in
+/// microseconds.
+const AGAIN_AFTER_US: u64 = 60_000_000;
+
+/// Copies the retained records before the offset `below`. Returns whether retention may delete them now.
+///
+/// # Errors
+/// When the records cannot be read, or it is not certain that the copies are stored.
+pub(super) async fn carry(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+) -> Result<bool, StoreError> {
+    if partition.retained().before(below).is_empty() {
+        return Ok(true);
+    }
+    // Another broker may have written the copies already.
+    let caught_up = partition.group().barrier(READ_WAIT).await;
+    caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let mut due: BTreeMap<_, _> = partition.retained().before(below).into_iter().collect();
+    let offsets: Vec<_> = due.keys().copied().collect();
+    let mut copies = Copies { now_us: partition.now_us(), ..Copies::default() };
+    let (now_us, mut recent) = (copies.now_us, 0);
+    reader::pick(partition, &offsets, &mut |_, offset, stored| {
+        let record = original(stored);
+        recent +=
+            u64::from(stored.topic == COPIES && now_us.abs_diff(stored.time_us) < AGAIN_AFTER_US);
+        let is_in_place = partitions.partitioner.route_topic(record.topic) == partition.id;
+        if is_in_place && !has_expired(&record, now_us) {
+            due.remove(&offset);
+            copies.add(offset, &record);
+        }
+    })?;
+    if 2 * recent > below.0.saturating_sub(partition.start().0) {
+        return Ok(false);
+    }
+    // The remaining records have expired, are lost, or lie where no reader looks for them. An empty copy clears them.
+    let mut extras = ExtrasBuf::default();
+    extras.push(RETAIN, b"");
+    for (offset, topic) in &due {
+        copies.add(*offset, &Record { extras: extras.get(), ..Record::new(topic, b"", b"") });
+    }
+    copies.close();
+    for body in copies.bodies {
+        partition.store_copies(body).await?;
+    }
+    Ok(true)
+}
+
+fn has_expired(record: &Record<'_>, now_us: u64) -> bool {
+    let seconds = record.extras.header(RETAIN).and_then(|text| std::str::from_utf8(text).ok());
+    let seconds = seconds.and_then(|text| text.parse::<u64>().ok());
+    seconds.is_some_and(|seconds| now_us.saturating_sub(record.time_us) / 1_000_000 > seconds)
+}
+
+#[derive(Default)]
+struct Copies {
+    bodies: Vec<Body>,
+    open: BodyBuilder,
+    now_us: u64,
+}
+
+impl Copies {
+    fn add(&mut self, offset: Offset, record: &Record<'_>) {
+        let key = key_of_copy(offset, record.time_us, record.topic);
+        let copy = Record::new(COPIES, key.as_bytes(), record.payload);
+        self.now_us += 1;
+        self.open.push(&Record { time_us: self.now_us, extras: record.extras, ..copy });
+        if self.open.len() >= BATCH_BYTES {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        if !self.open.is_empty() {
+            self.bodies.push(std::mem::take(&mut self.open).finish());
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! The state that doors save for their clients, such as the offsets of a Kafka group or an MQTT session. This table is
+//! a part of the metadata, so every broker has it. The store does not interpret the values.
+//!
+//! A change names the version that it replaces, and has no effect if the state has another version. So a change may
+//! be applied twice, and of two brokers that change a state at the same time, only one succeeds.
+//!
+//! Invariant: all states together take at most [`STATES_BYTES_MAX`] bytes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use aklight_common::record::{BodyBuilder, Record, Records};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// The maximum size of all states as JSON, in bytes. The whole metadata must fit into one message between brokers.
+pub const STATES_BYTES_MAX: u64 = 56 << 20;
+
+/// The maximum size of the states of one account, in bytes, so that one account cannot lock out the others.
+const ACCOUNT_BYTES_MAX: u64 = STATES_BYTES_MAX / 4 * 3;
+
+/// This many bytes are kept free for connections whose state ends with them, and for small states that grow. So
+/// clients can still connect and receive while abandoned sessions take all other room.
+const RESERVE_BYTES: u64 = STATES_BYTES_MAX / 8;
+
+/// The size in bytes up to which a state counts as small.
+const SMALL_BYTES: u64 = 32 << 10;
+
+/// The saved state of a client, or of a group of clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientState {
+    /// The door's own data.
+    pub value: String,
+    /// How long the state is kept after its last change while no connection holds it, in milliseconds.
+    pub keep_ms: u64,
+    /// The connection that uses the state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<Holder>,
+    /// The record to store when the holder is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub will: Option<Will>,
+    /// A random number that the door draws for a new state, and keeps when it changes the state.
+    pub id: u32,
+    /// The time of the last change, in milliseconds since the Unix epoch. The store sets this field and the others
+    /// below.
+    pub since_ms: u64,
+    /// A random number other than 0, which is new after each change.
+    pub version: u64,
+    /// The account that made the last change; empty on an open broker.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub account: String,
+    /// The size of the state and its key as JSON, in bytes.
+    pub bytes: u64,
+}
+
+/// A connection to a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The broker's id.
+    pub broker: u64,
+    /// A random number for the connection.
+    pub token: u64,
+}
+
+/// A record that is stored when a client is gone without having withdrawn it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Will {
+    /// The body of a batch with this one record, in base64.
+    record: String,
+    /// How long the client may be gone before the record is stored, in milliseconds.
+    pub delay_ms: u64,
+}
+
+impl Will {
+    /// Creates a will from a record, whose topic must be valid.
+    pub(crate) fn new(record: &Record<'_>, delay_ms: u64) -> Self {
+        let mut body = BodyBuilder::new();
+        body.push(record);
+        Self { record: STANDARD.encode(body.finish().bytes), delay_ms }
+    }
+
+    /// Calls `show` with the record.
+    pub(crate) fn show<T>(&self, show: impl FnOnce(&Record<'_>) -> T) -> Option<T> {
+        let bytes = STANDARD.decode(&self.record).ok()?;
+        Some(show(&Records::new(&bytes, 0).next()?.ok()?))
+    }
+}
+
+impl ClientState {
+    /// Whether no connection holds the state, and its time is over.
+    #[must_use]
+    pub const fn has_expired(&self, now_ms: u64) -> bool {
+        self.holder.is_none() && now_ms.saturating_sub(self.since_ms) >= self.keep_ms
+    }
+
+    /// Returns the will, if no connection holds the state and the delay is over or the state has expired.
+    #[must_use]
+    pub fn due_will(&self, now_ms: u64) -> Option<&Will> {
+        let waited_ms = now_ms.saturating_sub(self.since_ms);
+        let will = self.will.as_ref().filter(|_| self.holder.is_none());
+        will.filter(|will| waited_ms >= will.delay_ms.min(self.keep_ms))
+    }
+}
+
+/// Creates, replaces or deletes a state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateChange {
+    /// The name of the state.
+    pub key: String,
+    /// The version that is replaced, or 0 if the state must not exist.
+    pub replaces: u64,
+    /// The new state, or `None` to delete it.
+    pub state: Option<Arc<ClientState>>,
+}
+
+/// All states, by their keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct StateTable {
+    states: BTreeMap<String, Arc<ClientState>>,
+    /// The size of the states of each account that has any.
+    bytes: BTreeMap<String, u64>,
+}
+
+impl StateTable {
+    /// Whether there is no state.
+    pub fn is_empty(&self) -> bool {
+        self.states.is_empty()
+    }
+
+    /// Returns the number of states.
+    pub fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    /// Returns a state.
+    pub fn get(&self, key: &str) -> Option<&Arc<ClientState>> {
+        self.states.get(key)
+    }
+
+    /// Returns the states whose keys begin with `prefix`, in the order of their keys.
+    pub fn below<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a Arc<ClientState>)> {
+        self.states.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    /// Applies a change. Does nothing if the state has another version, or if there is no room.
+    pub(super) fn apply(&mut self, change: &StateChange) {
+        let old = self.states.get(&change.key).cloned();
+        if old.as_ref().map_or(0, |old| old.version) != change.replaces {
+            return;
+        }
+        if let Some(new) = &change.state {
+            let more = new.bytes.saturating_sub(old.as_ref().map_or(0, |old| old.bytes));
+            let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_BYTES;
+            let reserve = if may_use_reserve { 0 } else { RESERVE_BYTES };
+            if more > self.room(&new.account, reserve) {
+                return;
+            }
+            *self.bytes.entry(new.account.clone()).or_default() += new.bytes;
+            self.states.insert(change.key.clone(), new.clone());
+        } else {
+            self.states.remove(&change.key);
+        }
+        if let Some(old) = old
+            && let Some(bytes) = self.bytes.get_mut(&old.account)
+        {
+            *bytes = bytes.saturating_sub(old.bytes);
+            if *bytes == 0 {
+                self.bytes.remove(&old.account);
+            }
+        }
+    }
+
+    fn room(&self, account: &str, reserve: u64) -> u64 {
+        let own = self.bytes.get(account).filter(|_| !account.is_empty());
+        let of_account = own.map_or(u64::MAX, |own| ACCOUNT_BYTES_MAX.saturating_sub(*own));
+        (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum()).min(of_account)
+    }
+}
+
+/// Wakes the connections of this broker that wait for the change of a state.
+#[derive(Default)]
+pub struct Listeners(Mutex<HashMap<Arc<str>, watch::Sender<()>>>);
+
+impl Listeners {
+    /// Returns a receiver that changes with the state. It must be given to [`Self::leave`] in the end.
+    pub fn listen(&self, key: &Arc<str>) -> watch::Receiver<()> {
+        self.0.lock().entry(key.clone()).or_default().subscribe()
+    }
+
+    /// Drops a receiver.
+    pub fn leave(&self, key: &str, receiver: watch::Receiver<()>) {
+        drop(receiver);
+        let mut all = self.0.lock();
+        if all.get(key).is_some_and(watch::Sender::is_closed) {
+            all.remove(key);
+        }
+    }
+
+    pub(super) fn wake(&self, key: &str) {
+        self.0.lock().get(key).inspect(|sender| sender.send_replace(()));
+    }
+
+    pub(super) fn wake_all(&self) {
+        self.0.lock().values().for_each(|sender| sender.send_replace(()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(table: &mut StateTable, key: &str, versions: (u64, u64), account: &str, bytes: u64) {
+        let (replaces, version) = versions;
+        let state = ClientState { version, account: account.into(), bytes, ..Default::default() };
+        let state = (version > 0).then(|| Arc::new(state));
+        table.apply(&StateChange { key: key.into(), replaces, state });
+    }
+
+    #[test]
+    fn a_change_of_an_older_version_has_no_effect() {
+        let mut table = StateTable::default();
+        for versions in [(0, 1), (1, 2), (0, 1), (1, 3), (1, 0)] {
+            put(&mut table, "a", versions, "", 10);
+        }
+        assert_eq!(table.get("a").map(|state| state.version), Some(2));
+        put(&mut table, "a", (2, 0), "", 0);
+        assert!(table.is_empty() && table.bytes.is_empty());
+    }
+
+    #[test]
+    fn lasting_states_leave_room_for_those_that_end_with_their_connection() {
+        let mut table = StateTable::default();
+        put(&mut table, "a", (0, 1), "", STATES_BYTES_MAX - RESERVE_BYTES);
+        for (key, keep_ms) in [("lasting", 1), ("passing", 0)] {
+            let state = ClientState { version: 1, keep_ms, bytes: 1, ..Default::default() };
+            table.apply(&StateChange { key: key.into(), replaces: 0, state: Some(state.into()) });
+        }
+        assert!(table.get("lasting").is_none() && table.get("passing").is_some());
+    }
+
+    #[test]
+    fn an_account_leaves_room_for_others_and_can_change_its_states_when_it_has_none() {
+        let mut table = StateTable::default();
+        put(&mut table, "a", (0, 1), "greedy", ACCOUNT_BYTES_MAX);
+        put(&mut table, "b", (0, 1), "greedy", 1);
+        put(&mut table, "c", (0, 1), "other", STATES_BYTES_MAX - ACCOUNT_BYTES_MAX);
+        put(&mut table, "d", (0, 1), "third", 1);
+        put(&mut table, "a", (1, 2), "greedy", ACCOUNT_BYTES_MAX);
+        let kept: Vec<_> = table.below("").map(|(key, it)| (key.as_str(), it.version)).collect();
+        assert_eq!(kept, [("a", 2), ("c", 1)]);
+    }
+}
