@@ -15,6 +15,8 @@ use crate::load::Load;
 use crate::wire::Wire;
 
 pub mod aklight;
+pub mod doors;
+pub mod kafka;
 pub mod mosquitto;
 pub mod nats;
 pub mod rabbitmq;
@@ -322,6 +324,8 @@ pub fn all(aklight: &Path, is_closed: bool) -> Vec<Box<dyn Way>> {
         Box::new(own(aklight::Kind::Own)),
         Box::new(own(aklight::Kind::Cumulative)),
         Box::new(own(aklight::Kind::OnePartition)),
+        Box::new(doors::Door::new(aklight, doors::Protocol::Mqtt)),
+        Box::new(doors::Door::new(aklight, doors::Protocol::Kafka)),
         Box::new(redis::Redis::Streams),
         Box::new(redis::Redis::Stream),
         Box::new(redis::Redis::PubSub),

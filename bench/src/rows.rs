@@ -99,6 +99,8 @@ impl Row {
 const OWN: &str = "aklight";
 const CUMULATIVE: &str = "aklight cumulative";
 const ONE_PARTITION: &str = "aklight one partition";
+const MQTT: &str = "aklight mqtt qos 1";
+const KAFKA: &str = "aklight kafka";
 const STREAMS: &str = "redis streams";
 const STREAM: &str = "redis stream";
 const PUBSUB: &str = "redis pub/sub";
@@ -111,7 +113,7 @@ const COLLECTD: &str = "collectd";
 const NODE_EXPORTER: &str = "node exporter";
 
 /// The names of the systems that can push records to subscribers.
-const LIVE: &[&str] = &[OWN, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
+const LIVE: &[&str] = &[OWN, MQTT, KAFKA, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
 
 /// Returns the rows of all scenarios, in the order of the report.
 pub fn all() -> impl Iterator<Item = &'static Row> {
@@ -124,7 +126,7 @@ pub const ROWS: &[Row] = &[
         "ingest-synced",
         "ingest, fsync before ACK",
         Safety::Synced,
-        &[OWN, CUMULATIVE, STREAMS],
+        &[OWN, CUMULATIVE, MQTT, KAFKA, STREAMS],
         ingest::alone,
         &[
             goal(OWN, "records", Target::Times(12.0, STREAMS)),
@@ -137,7 +139,7 @@ pub const ROWS: &[Row] = &[
         "ingest-cached",
         "ingest, page cache",
         Safety::Cached,
-        &[OWN, CUMULATIVE, STREAMS, JETSTREAM, QOS_1],
+        &[OWN, CUMULATIVE, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
         ingest::alone,
         &[
             // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
@@ -150,7 +152,7 @@ pub const ROWS: &[Row] = &[
         "single-cached",
         "one record in flight, page cache",
         Safety::Cached,
-        &[OWN, STREAMS, JETSTREAM, QOS_1],
+        &[OWN, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
         single::alone,
         &[goal(OWN, "p50", Target::Best(0.95)), goal(OWN, "p99", Target::Best(1.0))],
     ),
@@ -169,7 +171,7 @@ pub const ROWS: &[Row] = &[
         "read-all",
         "read everything back",
         Safety::Cached,
-        &[OWN, STREAMS, JETSTREAM],
+        &[OWN, KAFKA, STREAMS, JETSTREAM],
         readback::all,
         // The goal is to be 1.5 times as fast as Iggy, another message broker. With 10,000 records in each poll, Iggy
         // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`STREAMS`).

@@ -16,6 +16,7 @@ use aklight_bench::agents::Agent;
 use aklight_bench::drive::{Sender, Sent, pipelined};
 use aklight_bench::load::Load;
 use aklight_bench::peers::aklight::{Aklight, Kind};
+use aklight_bench::peers::doors::{Door, Protocol};
 use aklight_bench::peers::{Safety, Share, Wanted, Way};
 use aklight_bench::plan::{Outcome, Systems, run_row};
 use aklight_bench::receive::Receiver;
@@ -67,7 +68,8 @@ fn outcomes(key: &str) -> Vec<Outcome> {
     let row = rows::all().find(|row| row.key == key).expect("a row of that name");
     let (own, cumulative) = (aklight(Kind::Own), aklight(Kind::Cumulative));
     let agent = Agent::Producer(aklight(Kind::Own));
-    let systems = Systems { ways: vec![&own, &cumulative], agents: vec![&agent] };
+    let [mqtt, kafka] = [Protocol::Mqtt, Protocol::Kafka].map(|it| Door::new(program(), it));
+    let systems = Systems { ways: vec![&own, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
     let mut outcomes = Vec::new();
     run_row(row, &systems, &SIZES, 1, &mut |outcome| outcomes.push(outcome)).expect("it runs");
     assert!(!outcomes.is_empty(), "{key} is nothing for AKLight");

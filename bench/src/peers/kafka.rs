@@ -1,0 +1,234 @@
+//! A client for Kafka's protocol (<https://kafka.apache.org/protocol>), for partition 0 of each topic.
+//!
+//! The load goes to a thousand topics in turn, and a Kafka batch holds one topic. So each record is a request of its
+//! own, which is the worst case of this protocol. `.ci/doors --full` measures a real client with large batches.
+
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+
+use super::{Feed, Found, Publisher, Share, Taken, Wanted};
+use crate::load::Load;
+use crate::wire::Wire;
+
+/// The requests, each as its key and version.
+const PRODUCE: [u8; 4] = [0, 0, 0, 3];
+const FETCH: [u8; 4] = [0, 1, 0, 4];
+const API_VERSIONS: [u8; 4] = [0, 18, 0, 0];
+
+/// The size of the records in one response, in bytes. A connection keeps at most 128 KiB of an incomplete answer.
+const FETCH_BYTES: i32 = 96 << 10;
+
+/// The size of a batch before its records, and the position of the first byte that its checksum covers.
+const HEAD_BYTES: usize = 61;
+const CHECKED_FROM: usize = 21;
+
+/// Appends the bytes that `body` writes, after their length.
+fn sized(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+    let at = out.len();
+    out.extend_from_slice(&[0; 4]);
+    body(out);
+    let length = (out.len() - at - 4) as u32;
+    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+}
+
+fn request(out: &mut Vec<u8>, kind: [u8; 4], body: impl FnOnce(&mut Vec<u8>)) {
+    sized(out, |out| {
+        out.extend_from_slice(&kind);
+        // The correlation id is 0, and the client id is empty.
+        out.extend_from_slice(&[0; 6]);
+        body(out);
+    });
+}
+
+/// Appends a list of one topic, with a list of partition 0.
+fn put_partition(out: &mut Vec<u8>, topic: &[u8]) {
+    out.extend_from_slice(&[0, 0, 0, 1, 0, topic.len() as u8]);
+    out.extend_from_slice(topic);
+    out.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 0]);
+}
+
+/// Appends a length as a varint in zigzag encoding.
+fn put_length(out: &mut Vec<u8>, length: usize) {
+    let mut rest = 2 * length;
+    while rest > 127 {
+        out.push(rest as u8 | 128);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+/// Reads such a length. The length -1 is read as 0.
+fn take_length(bytes: &mut &[u8]) -> Option<usize> {
+    let digits = bytes.split_off(..=bytes.iter().position(|byte| *byte < 128)?)?;
+    Some(digits.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 127)) / 2)
+}
+
+fn number(bytes: &[u8], at: usize, width: usize) -> Option<usize> {
+    Some(bytes.get(at..at + width)?.iter().fold(0, |value, byte| value << 8 | usize::from(*byte)))
+}
+
+/// Returns the first response, if it is complete.
+fn response(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(..4 + number(bytes, 0, 4)?)
+}
+
+/// Returns the part of a response after the error code of its only partition. Its topics begin at `topics_at`.
+fn of_partition(response: &[u8], topics_at: usize) -> anyhow::Result<&[u8]> {
+    let at = topics_at + 6 + number(response, topics_at + 4, 2).context("a short response")? + 8;
+    let code = number(response, at, 2).context("a short response")?;
+    ensure!(code == 0, "the server answers with the error code {code}");
+    Ok(&response[at + 2..])
+}
+
+/// Waits until the server answers.
+///
+/// # Errors
+/// When it does not.
+pub fn greet(wire: &mut Wire) -> anyhow::Result<()> {
+    let mut out = Vec::new();
+    request(&mut out, API_VERSIONS, |_| {});
+    wire.ask(&out, |bytes| Ok(response(bytes).map(<[u8]>::len)))
+}
+
+/// Sends records.
+pub struct Producer {
+    load: Arc<Load>,
+    share: Share,
+    sent: u64,
+    record: Vec<u8>,
+}
+
+impl Producer {
+    /// Creates a producer for a share of the load.
+    pub fn new(load: &Arc<Load>, share: Share) -> Self {
+        Self { load: Arc::clone(load), share, sent: 0, record: Vec::new() }
+    }
+}
+
+impl Publisher for Producer {
+    fn begin(&mut self, _out: &mut Vec<u8>) {}
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        let n = self.share.first + self.sent * self.share.step;
+        self.sent += 1;
+        // No attributes, no differences of time and offset, a null key, the value, no headers.
+        self.record.splice(.., [0, 0, 0, 1]);
+        put_length(&mut self.record, self.load.payload_bytes());
+        self.load.payload(n, &mut self.record);
+        self.record.push(0);
+        request(out, PRODUCE, |out| {
+            // No transaction, acks=all, no timeout.
+            out.extend_from_slice(&[255, 255, 255, 255, 0, 0, 0, 0]);
+            put_partition(out, self.load.topic(self.load.topic_of(n)));
+            sized(out, |out| {
+                let at = out.len();
+                out.extend_from_slice(&[0; 8]);
+                sized(out, |out| {
+                    // The magic number, zeros for the checksum and the times, no producer, one record.
+                    out.extend(
+                        [0, 0, 0, 0, 2]
+                            .into_iter()
+                            .chain([0; 26])
+                            .chain([255; 14])
+                            .chain([0, 0, 0, 1]),
+                    );
+                    put_length(out, self.record.len());
+                    out.extend_from_slice(&self.record);
+                });
+                let checksum = crc32c::crc32c(&out[at + CHECKED_FROM..]);
+                out[at + CHECKED_FROM - 4..at + CHECKED_FROM]
+                    .copy_from_slice(&checksum.to_be_bytes());
+            });
+        });
+    }
+
+    fn take(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<Taken> {
+        let mut taken = Taken::default();
+        while let Some(response) = response(&bytes[taken.consumed..]) {
+            of_partition(response, 8)?;
+            taken = Taken {
+                consumed: taken.consumed + response.len(),
+                acknowledged: taken.acknowledged + 1,
+            };
+        }
+        Ok(taken)
+    }
+}
+
+/// Reads all topics of the load as one, through AKLight's pattern.
+pub struct Consumer {
+    is_live: bool,
+    offset: usize,
+    is_over: bool,
+}
+
+impl Consumer {
+    /// Creates a consumer that begins at offset 0, or returns `None` if it cannot read these records.
+    pub fn new(wanted: Wanted) -> Option<Self> {
+        let is_live = wanted == Wanted::Live;
+        (is_live || wanted == Wanted::All).then_some(Self { is_live, offset: 0, is_over: false })
+    }
+
+    /// Passes the records of the first batch to `sink`, and removes the batch.
+    fn batch(&mut self, batches: &mut &[u8], sink: &mut dyn FnMut(Found<'_>)) -> Option<()> {
+        let batch = batches.split_off(..12 + number(batches, 8, 4)?)?;
+        self.offset = number(batch, 0, 8)? + number(batch, CHECKED_FROM + 2, 4)? + 1;
+        let mut records = batch.get(HEAD_BYTES..)?;
+        while !records.is_empty() {
+            let length = take_length(&mut records)?;
+            let mut record = records.split_off(..length)?.get(1..)?;
+            let (_time, _offset) = (take_length(&mut record)?, take_length(&mut record)?);
+            let key = take_length(&mut record)?;
+            record = record.get(key..)?;
+            let value = take_length(&mut record)?;
+            sink(Found::bare(record.get(..value)?));
+        }
+        Some(())
+    }
+}
+
+impl Feed for Consumer {
+    fn begin(&mut self, out: &mut Vec<u8>) {
+        request(out, FETCH, |out| {
+            let wait_ms = if self.is_live { 500 } else { 0 };
+            out.extend(
+                [-1, wait_ms, 1, FETCH_BYTES].into_iter().flat_map(i32::to_be_bytes).chain([0]),
+            );
+            put_partition(out, b"metrics._all_");
+            out.extend_from_slice(&(self.offset as u64).to_be_bytes());
+            out.extend_from_slice(&FETCH_BYTES.to_be_bytes());
+        });
+    }
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over
+    }
+
+    fn take(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(Found<'_>),
+    ) -> anyhow::Result<usize> {
+        let Some(response) = response(bytes) else { return Ok(0) };
+        // Two offsets, no aborted transactions, and the length of the batches.
+        let mut batches = of_partition(response, 12)?.get(24..).context("a short response")?;
+        self.is_over = batches.is_empty() && !self.is_live;
+        while !batches.is_empty() {
+            self.batch(&mut batches, sink).context("a batch is not valid")?;
+        }
+        if !self.is_over {
+            self.begin(out);
+        }
+        Ok(response.len())
+    }
+}
