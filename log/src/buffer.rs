@@ -17,9 +17,9 @@ const PAGE_BYTES: usize = 4096;
 /// larger buffer, which is freed after use.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The maximum number of free buffers that are kept for reuse. This is about the number of readers that
-/// run at the same time on a machine with a few processors.
-const SPARE_MAX: usize = 2;
+/// The maximum number of free buffers that are kept for reuse. A reader of a compressed segment uses
+/// three at a time.
+const SPARE_MAX: usize = 3;
 
 static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 

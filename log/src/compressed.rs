@@ -36,7 +36,7 @@ use crate::format::MAGIC as BATCH_MAGIC;
 /// How many bytes of a segment a block holds. Larger blocks compress a little better: a producer's records shrink to a
 /// quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read, because
 /// reading even a single record means decoding the one or two whole blocks that hold it (docs/scaling.md).
-const BLOCK_BYTES: usize = 16 << 10;
+pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a
 /// typical read request.
@@ -236,9 +236,11 @@ fn decode(stored: &[u8], into: &mut [u8]) {
         into.copy_from_slice(stored);
         return;
     }
-    into.fill(0);
-    // An error is ignored here, because the checksums of the batches reveal the damage.
-    let _ = lz4_flex::block::decompress_into(stored, into);
+    if lz4_flex::block::decompress_into(stored, into).ok() != Some(into.len()) {
+        // The decoder does not say how far it came. The checksums of the batches reveal the damage.
+        into.fill(0);
+        let _ = lz4_flex::block::decompress_into(stored, into);
+    }
 }
 
 impl DiskFile for CompressedFile {

@@ -23,6 +23,7 @@
 //! Invariant: the index covers exactly the bytes of the segment below `summary.size`, except damage. Single records and
 //! keys are not indexed.
 
+mod outline;
 mod part;
 mod topics;
 
@@ -35,6 +36,7 @@ use bytes::Bytes;
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::report::Damage;
 use crate::varint::Varints;
+pub(crate) use outline::Outline;
 pub(crate) use part::Part;
 use topics::{Postings, Topics};
 
@@ -446,8 +448,9 @@ impl SegmentIndex {
             lasted_us: 0,
         };
         let time_us_max = numbers.next()?;
-        let mut blocks = Vec::new();
-        for _ in 0..numbers.next()? {
+        let count = usize::try_from(numbers.next()?).ok()?;
+        let mut blocks = Vec::with_capacity(count.min(numbers.left()));
+        for _ in 0..count {
             let mut block = Block {
                 position: numbers.next()?,
                 index: RaftIndex(numbers.next()?),

@@ -3,6 +3,9 @@
 //! An index takes about a hundredth of its segment's size, so not all of them can stay in memory. The cache keeps the
 //! most recently used ones and reads others from their files (the sidecars). If a segment has no matching sidecar, the
 //! index is built from the segment.
+//!
+//! A query over a day reads a few batches of each of a hundred segments. Loading their indexes took half of its time.
+//! So a search by time also leaves the segment's [`Outline`] in the cache.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,7 +15,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::disk::Disk;
-use crate::index::SegmentIndex;
+use crate::index::{Outline, SegmentIndex};
 use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
 use crate::segment::Segment;
 use crate::sidecar;
@@ -21,24 +24,54 @@ use crate::sidecar;
 /// MiB and its index is about a hundredth of that size.
 const INDEXES_MAX: usize = 16;
 
-/// The most recently used indexes.
+/// The maximum number of outlines in the cache. That of a segment of 64 MiB takes at most 128 KiB. A day of 50
+/// containers has 60 segments in each of two partitions.
+const OUTLINES_MAX: usize = 96;
+
+/// The most recently used indexes and outlines.
 #[derive(Default)]
 pub(crate) struct IndexCache {
-    recent: Mutex<VecDeque<(PathBuf, Arc<SegmentIndex>)>>,
+    indexes: Recent<SegmentIndex, INDEXES_MAX>,
+    outlines: Recent<Outline, OUTLINES_MAX>,
+}
+
+/// Up to `MAX` values by segment, the most recently used one first.
+struct Recent<T, const MAX: usize>(Mutex<VecDeque<(PathBuf, Arc<T>)>>);
+
+impl<T, const MAX: usize> Default for Recent<T, MAX> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T, const MAX: usize> Recent<T, MAX> {
+    fn get(&self, segment: &Segment) -> Option<Arc<T>> {
+        let mut recent = self.0.lock();
+        // Comparing two paths by their components takes much longer.
+        let place =
+            recent.iter().position(|(path, _)| path.as_os_str() == segment.path.as_os_str())?;
+        let entry = recent.remove(place)?;
+        let value = entry.1.clone();
+        recent.push_front(entry);
+        Some(value)
+    }
+
+    fn put(&self, segment: &Segment, value: Arc<T>) {
+        let mut recent = self.0.lock();
+        recent.push_front((segment.path.clone(), value));
+        recent.truncate(MAX);
+    }
+
+    fn forget(&self, segment: &Segment) {
+        self.0.lock().retain(|(path, _)| *path != segment.path);
+    }
 }
 
 impl IndexCache {
     /// Returns the index of a sealed segment.
     pub(crate) fn get(&self, disk: &dyn Disk, segment: &Segment) -> io::Result<Arc<SegmentIndex>> {
-        {
-            let mut recent = self.recent.lock();
-            if let Some(place) = recent.iter().position(|(path, _)| *path == segment.path)
-                && let Some(entry) = recent.remove(place)
-            {
-                let index = entry.1.clone();
-                recent.push_front(entry);
-                return Ok(index);
-            }
+        if let Some(index) = self.indexes.get(segment) {
+            return Ok(index);
         }
         // Two readers may load the same index at the same time. Both get a correct index.
         let summary = segment.summary();
@@ -47,20 +80,39 @@ impl IndexCache {
             Some(index) => Arc::new(index),
             None => Arc::new(rebuild(segment)?),
         };
-        self.put(segment, index.clone());
+        self.indexes.put(segment, index.clone());
         Ok(index)
+    }
+
+    /// Returns the outline of a sealed segment.
+    pub(crate) fn outline(&self, disk: &dyn Disk, segment: &Segment) -> io::Result<Arc<Outline>> {
+        if let Some(outline) = self.cached_outline(segment) {
+            return Ok(outline);
+        }
+        let outline = Arc::new(Outline::of(&*self.get(disk, segment)?));
+        self.outlines.put(segment, outline.clone());
+        Ok(outline)
+    }
+
+    /// Returns the outline of a sealed segment, if it is cached and the index is not.
+    pub(crate) fn only_outline(&self, segment: &Segment) -> Option<Arc<Outline>> {
+        self.cached_outline(segment).filter(|_| self.indexes.get(segment).is_none())
+    }
+
+    fn cached_outline(&self, segment: &Segment) -> Option<Arc<Outline>> {
+        // A reader that raced with a truncation may have cached the outline of an earlier segment of this name.
+        self.outlines.get(segment).filter(|outline| outline.summary == segment.summary())
     }
 
     /// Adds an index to the cache.
     pub(crate) fn put(&self, segment: &Segment, index: Arc<SegmentIndex>) {
-        let mut recent = self.recent.lock();
-        recent.push_front((segment.path.clone(), index));
-        recent.truncate(INDEXES_MAX);
+        self.indexes.put(segment, index);
     }
 
     /// Removes the index of a segment that is removed or changed.
     pub(crate) fn forget(&self, segment: &Segment) {
-        self.recent.lock().retain(|(path, _)| *path != segment.path);
+        self.indexes.forget(segment);
+        self.outlines.forget(segment);
     }
 }
 

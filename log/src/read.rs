@@ -279,6 +279,9 @@ impl Shared {
         if let Inside::Open(index) = &*segment.inside.read() {
             return Ok(look(index));
         }
+        if let (Seek::Offset(at), Some(outline)) = (seek, self.indexes.only_outline(segment)) {
+            return Ok(outline.block_of_offset(at));
+        }
         Ok(look(&*self.indexes.get(&*self.disk, segment)?))
     }
 }

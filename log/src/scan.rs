@@ -18,6 +18,7 @@ use aklight_common::{Offset, RaftIndex};
 use bytes::Bytes;
 
 use crate::buffer::{BUFFER_BYTES, Buffer};
+use crate::compressed;
 use crate::disk::DiskFile;
 use crate::format::{Batch, HEADER_BYTES, MAGIC, RawHeader};
 
@@ -160,7 +161,12 @@ impl<'a> Cursor<'a> {
     /// Reads at least `len` bytes, or as many as there are.
     fn read(&mut self, len: usize) -> io::Result<()> {
         let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
-        let mut buffer = Buffer::new(self.position, len.max(self.chunk_bytes).min(left));
+        let wanted = len.max(self.chunk_bytes);
+        // A read that ended inside a compressed block would make the next read decode that block again.
+        let end = self.position + wanted as u64;
+        let rest = (end.next_multiple_of(compressed::BLOCK_BYTES as u64) - end) as usize;
+        let wanted = if wanted + rest <= BUFFER_BYTES { wanted + rest } else { wanted };
+        let mut buffer = Buffer::new(self.position, wanted.min(left));
         let bytes = buffer.as_mut();
         // The buffer may already hold the beginning of a batch.
         let kept = self.ahead().len();

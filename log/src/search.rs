@@ -10,7 +10,7 @@ use aklight_common::{Offset, RaftIndex};
 
 use crate::errors::ReadError;
 use crate::format::{Batch, BatchKind};
-use crate::index::{SegmentIndex, Summary, pause_us};
+use crate::index::{Block, SegmentIndex, Summary, pause_us};
 use crate::options::Retention;
 use crate::segment::{Inside, Segment, SegmentName};
 use crate::state::Shared;
@@ -32,6 +32,9 @@ pub struct Times {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
+/// The number of bytes that a short scan reads before it loads an index. Both take about equally long.
+const UNINDEXED_BYTES: u64 = 128 << 10;
+
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
 /// the current segment contain a wanted topic. For a single topic, the index has this list ready. For several topics,
 /// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
@@ -42,6 +45,8 @@ pub struct TopicSearch<'a> {
     only: Option<&'a str>,
     is_seldom: bool,
     known: Option<Known>,
+    /// No block before this offset is skipped.
+    skips_from: Offset,
 }
 
 /// A cached list of one segment's blocks that contain a wanted topic. It covers the offsets before `upto`, and is
@@ -68,7 +73,7 @@ impl Known {
 
 impl<'a> TopicSearch<'a> {
     pub(crate) const fn new(shared: &'a Shared, wanted: &'a (dyn Fn(&str) -> bool + Sync)) -> Self {
-        Self { shared, wanted, only: None, is_seldom: false, known: None }
+        Self { shared, wanted, only: None, is_seldom: false, known: None, skips_from: Offset(0) }
     }
 
     /// Limits the search to one topic, which is looked up in the index. No other topic is checked.
@@ -77,10 +82,21 @@ impl<'a> TopicSearch<'a> {
         Self { only: Some(topic), ..self }
     }
 
+    /// Begins a scan that is expected to be short. Like [`Log::offset_at_time`](crate::Log::offset_at_time), but the
+    /// result may be one block too low. To avoid loading an index, the search may return the next blocks unchecked.
+    pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
+        let start = self.shared.search_time(from, time_us, |_, _| None);
+        self.skips_from = self.shared.worth_reading(start).unwrap_or(start);
+        start
+    }
+
     /// Returns the first offset in `from..to` that may hold a record with a wanted topic, or `to` if there is none. The
     /// log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
-        let Self { shared, wanted, only, is_seldom, known } = self;
+        let Self { shared, wanted, only, is_seldom, known, skips_from } = self;
+        if from < *skips_from {
+            return from;
+        }
         shared.next_by(from, to, &mut |segment, index, at| {
             if only.is_none() && !*is_seldom {
                 let found = index.next_with_topics(at, *wanted);
@@ -177,25 +193,48 @@ impl Shared {
     }
 
     pub(crate) fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
+        self.search_time(from, time_us, |segment, block| {
+            let batch = self.first_in_block(segment, block, |batch| reaches(batch, time_us));
+            Some(first_record_at(&batch.ok()??, time_us))
+        })
+    }
+
+    /// Finds the block with the first record at or after `time_us`. Returns the offset that `within` finds in the
+    /// block, or else the block's first offset.
+    fn search_time(
+        &self,
+        from: Offset,
+        time_us: u64,
+        within: impl Fn(&Segment, Block) -> Option<Offset>,
+    ) -> Offset {
         let start = from.max(self.state.read().start_offset());
-        let is_late = |batch: &Batch| {
-            batch.header.kind == BatchKind::Records && batch.header.last_time_us >= time_us
-        };
         for segment in self.segments_from(start) {
             if segment.summary().time_us_max < time_us {
                 continue;
             }
-            let block = self.look(&segment, |index| index.block_of_time(time_us));
-            let Some(block) = block.flatten() else { return segment.base_offset.max(start) };
-            return match self.first_in_block(&segment, block, is_late) {
-                Ok(Some(batch)) => first_record_at(&batch, time_us).max(start),
-                Ok(None) | Err(_) => block.base_offset.max(start),
+            let Some(block) = self.block_of_time(&segment, time_us) else {
+                return segment.base_offset.max(start);
             };
+            return within(&segment, block).unwrap_or(block.base_offset).max(start);
         }
         let state = self.state.read();
         let behind = state.tail.all().filter(|batch| batch.header.end_offset() > start);
-        let in_tail = behind.into_iter().find(|batch| is_late(batch));
+        let in_tail = behind.into_iter().find(|batch| reaches(batch, time_us));
         in_tail.map_or(state.end_offset, |batch| first_record_at(batch, time_us)).max(start)
+    }
+
+    fn block_of_time(&self, segment: &Segment, time_us: u64) -> Option<Block> {
+        if let Inside::Open(index) = &*segment.inside.read() {
+            return index.block_of_time(time_us);
+        }
+        self.indexes.outline(&*self.disk, segment).ok()?.block_of_time(time_us)
+    }
+
+    /// Returns the offset up to which reading from `at` is faster than loading an index, if the cache lacks it.
+    fn worth_reading(&self, at: Offset) -> Option<Offset> {
+        let outline = self.indexes.only_outline(self.segments_from(at).first()?)?;
+        let end = outline.block_of_offset(at)?.position + UNINDEXED_BYTES;
+        Some(outline.block_of_position(end)?.base_offset)
     }
 
     /// Calls `ask` with a segment's index. Returns `None` if the index cannot be read.
@@ -330,6 +369,11 @@ fn add(counts: &mut TopicCounts, topic: &str, records: u64) {
             counts.insert(topic.to_owned(), records);
         }
     }
+}
+
+/// Whether a batch has a record that is not older than `time_us`.
+fn reaches(batch: &Batch, time_us: u64) -> bool {
+    batch.header.kind == BatchKind::Records && batch.header.last_time_us >= time_us
 }
 
 /// Returns the offset of the batch's first record that is not older than `time_us`.

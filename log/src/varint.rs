@@ -14,13 +14,13 @@ impl<'a> Varints<'a> {
     }
 
     /// Returns the next number.
+    #[inline]
     pub(crate) fn next(&mut self) -> Option<u64> {
         let mut value = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.bytes.split_first()?;
-            self.bytes = rest;
-            value |= u64::from(byte & 0x7f) << shift;
+        for (nth, byte) in self.bytes.iter().take(10).enumerate() {
+            value |= u64::from(byte & 0x7f) << (7 * nth);
             if byte & 0x80 == 0 {
+                self.bytes = &self.bytes[nth + 1..];
                 return Some(value);
             }
         }

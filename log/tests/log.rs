@@ -409,6 +409,43 @@ fn topics_and_times_are_found_by_the_indexes() {
 }
 
 #[test]
+fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_index() {
+    let disk = MemoryDisk::new();
+    let (log, _) = open(&disk, LogOptions { segment_bytes: 400_000, ..small() });
+    let rare = |topic: &str| topic == "rare/a";
+    // The second term replaces the batches by others of a different size, in segments of the same names.
+    for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
+        truncate(&log, None).expect("truncated");
+        for index in 0..400 {
+            let topic = if index % 20 == 10 { "rare/a" } else { "usual/b" };
+            let size = sizes[index as usize % 2];
+            append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
+        }
+        // The first pass loads the indexes. In the second, most segments have only an outline.
+        let mut unsearched = 0;
+        for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
+            let (first, end) = (Offset(2 * index), Offset(800));
+            let mut search = log.topic_search(&rare);
+            let start = search.start_short_scan(Offset(0), index * 1000);
+            assert!(
+                (first.0.saturating_sub(2)..=first.0).contains(&start.0),
+                "{start} for {first}"
+            );
+            let read = log.read_offsets(first, end, 1).expect("read");
+            assert_eq!((read[0].header.base_offset, read[0].header.term), (first, Term(term)));
+            unsearched += usize::from(search.next(first, end) == first);
+        }
+        assert!(unsearched >= 5, "{unsearched} scans began without an index");
+        let mut search = log.topic_search(&rare);
+        search.start_short_scan(Offset(0), 0);
+        assert!(
+            (58..=60).contains(&search.next(Offset(30), Offset(800)).0),
+            "later blocks are skipped"
+        );
+    }
+}
+
+#[test]
 fn retention_names_the_last_entry_of_a_sealed_segment() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());

@@ -42,6 +42,7 @@ impl Part {
     /// Reads what [`Self::encode`] wrote. Returns `None` if the input is invalid. Returns `Some(None)` if the index
     /// block holds whole batches, and not a part of one.
     #[expect(clippy::option_option, reason = "nonsense, or no part")]
+    #[inline]
     pub(super) fn decode(block_at: u64, numbers: &mut Varints<'_>) -> Option<Option<Self>> {
         let mut number = || numbers.next();
         let small = |number: u64| u32::try_from(number).ok();

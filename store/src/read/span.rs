@@ -182,10 +182,14 @@ fn walk_stretch<'a>(
 ) -> Result<bool, StoreError> {
     let wanted = |topic: &str| names.has(topic.as_bytes());
     let end = partition.end().min(stretch.end);
-    let mut next =
-        partition.log.offset_at_time(stretch.from, walk.span.start).max(partition.start());
-    let mut stride = Stride::default();
     let mut search = partition.log.topic_search(&wanted);
+    let start = match walk.round {
+        Some(_) => search.start_short_scan(stretch.from, walk.span.start),
+        // Such a walk may have a small budget, which it must not spend on blocks without a wanted topic.
+        None => partition.log.offset_at_time(stretch.from, walk.span.start),
+    };
+    let mut next = start.max(partition.start());
+    let mut stride = Stride::default();
     while next < end {
         let from = search.next(next, end);
         if walk.round.is_some() {
