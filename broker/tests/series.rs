@@ -130,11 +130,20 @@ fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
     };
     let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).expect("in memory");
     let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
+    let with_metrics = |list: &str| {
+        format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{list}]}}]}}]}}"#)
+            .into_bytes()
+    };
     let packed = &format!("{protobuf}\r\nContent-Encoding: gzip");
     for (path, kind, body, status) in [
         ("/v1/metrics", protobuf, vec![0xff], 400),
         ("/v1/metrics", "text/plain", Vec::new(), 415),
         ("/v1/metrics", "application/json", b"{".to_vec(), 400),
+        ("/v1/metrics", "application/json", with_metrics("0"), 400),
+        ("/v1/metrics", "application/json", with_metrics(r#"{"name":1}"#), 400),
+        ("/v1/metrics", "application/json", with_metrics("{}"), 200),
+        ("/v1/metrics", protobuf, vec![0x0a, 5, 0x12, 3, 0x12, 1, 0xff], 400),
+        ("/api/v1/write", protobuf, snappy(&[0x0a, 1, 0xff]), 400),
         ("/v1/metrics", packed, gzip(&[0x0a, 0]), 200),
         ("/v1/metrics", packed, gzip(&vec![0; 17 << 20]), 413),
         ("/v1/metrics", protobuf, empty_messages.clone(), 413),

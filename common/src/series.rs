@@ -10,6 +10,7 @@
 //! labels. So a series has the same topic whichever way it came in, and a pattern finds it without reading a record. A
 //! long level is cut, so only the payload has the exact labels. MONITORING.md is the reference.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -123,13 +124,13 @@ impl Series {
         labels.dedup_by_key(|(name, _)| *name);
         labels.retain(|(name, value)| !name.is_empty() && !value.is_empty());
         let mut out = Vec::with_capacity(80 + name.len() + bytes + 6 * labels.len());
-        put(&mut out, "\"unit\":", &unit);
-        put(&mut out, ",\"metric\":", &name);
+        put_text(&mut out, "\"unit\":", unit);
+        put_text(&mut out, ",\"metric\":", name);
         put(&mut out, ",\"type\":", &kind);
         out.extend_from_slice(b",\"labels\":{");
         for (nth, (name, value)) in labels.iter().enumerate() {
-            put(&mut out, if nth == 0 { "" } else { "," }, name);
-            put(&mut out, ":", value);
+            put_text(&mut out, if nth == 0 { "" } else { "," }, name);
+            put_text(&mut out, ":", value);
         }
         out.extend_from_slice(b"}}");
         if out.len() > DESCRIPTION_BYTES_MAX {
@@ -160,20 +161,25 @@ impl Series {
     #[must_use]
     pub fn payload(&self, ts_ms: u64, value: Option<f64>, interval_ms: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + self.description.len());
-        put(&mut out, "{\"ts\":", &ts_ms);
+        self.put_payload(&mut out, ts_ms, value, interval_ms);
+        out
+    }
+
+    /// Appends the [payload](Self::payload) of a sample.
+    pub fn put_payload(&self, out: &mut Vec<u8>, ts_ms: u64, value: Option<f64>, interval_ms: u64) {
+        put(out, "{\"ts\":", &ts_ms);
         out.extend_from_slice(b",\"value\":");
         // JSON has no numbers for these.
         match value {
             None => out.extend_from_slice(ENDED.as_bytes()),
-            Some(f64::INFINITY) => put(&mut out, "", &"+Inf"),
-            Some(f64::NEG_INFINITY) => put(&mut out, "", &"-Inf"),
-            Some(value) if value.is_nan() => put(&mut out, "", &"NaN"),
-            Some(value) => put(&mut out, "", &value),
+            Some(f64::INFINITY) => put(out, "", &"+Inf"),
+            Some(f64::NEG_INFINITY) => put(out, "", &"-Inf"),
+            Some(value) if value.is_nan() => put(out, "", &"NaN"),
+            Some(value) => put(out, "", &value),
         }
-        put(&mut out, ",\"interval_ms\":", &interval_ms);
+        put(out, ",\"interval_ms\":", &interval_ms);
         out.push(b',');
         out.extend_from_slice(&self.description);
-        out
     }
 }
 
@@ -181,6 +187,16 @@ fn put(out: &mut Vec<u8>, before: &str, value: &impl Serialize) {
     out.extend_from_slice(before.as_bytes());
     // Writing a plain value to memory cannot fail.
     let _ = serde_json::to_writer(out, value);
+}
+
+/// Like [`put`], but faster for a text that needs no escapes.
+fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
+    if text.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
+        return put(out, before, &text);
+    }
+    for part in [before, "\"", text, "\""] {
+        out.extend_from_slice(part.as_bytes());
+    }
 }
 
 /// The 64-bit FNV-1a of the texts, each followed by the byte 0xFF, which UTF-8 does not use. It is a part of stored
@@ -196,11 +212,15 @@ fn levels(job_instance_name: [Option<&str>; 3]) -> String {
     for (text, bytes_max) in job_instance_name.into_iter().zip(LEVEL_BYTES_MAX) {
         let end = out.len() + bytes_max;
         out += text.map_or("+", |text| if text.is_empty() { MISSING } else { "" });
-        for byte in text.unwrap_or_default().bytes() {
+        let text = text.unwrap_or_default();
+        let room = (end + 1).saturating_sub(out.len() + "%00~".len());
+        let (plain, rest) = text.split_at(text.bytes().take(room).take_while(is_plain).count());
+        out += plain;
+        for byte in rest.bytes() {
             if out.len() + "%00~".len() > end {
                 out.push(CUT);
                 break;
-            } else if byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte) {
+            } else if is_plain(&byte) {
                 out.push(byte.into());
             } else {
                 let _ = write!(out, "%{byte:02X}");
@@ -209,6 +229,11 @@ fn levels(job_instance_name: [Option<&str>; 3]) -> String {
         out.push('/');
     }
     out
+}
+
+/// Whether a byte needs no escape in a level.
+const fn is_plain(byte: &u8) -> bool {
+    matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' | b'.' | b':' | b'@')
 }
 
 /// Returns a pattern for the series with this job, instance and name. `None` stands for any. The pattern may also match
@@ -264,7 +289,10 @@ pub fn value(payload: &[u8]) -> Option<Option<f64>> {
 /// Makes a valid Prometheus name of a metric or a label: each run of other characters than letters and digits becomes
 /// one `_`.
 #[must_use]
-pub fn sanitized(name: &str) -> String {
+pub fn sanitized(name: &str) -> Cow<'_, str> {
+    if name.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+        return name.into();
+    }
     let mut out = String::with_capacity(name.len());
     for c in name.chars() {
         if out.is_empty() && c.is_ascii_digit() {
@@ -276,7 +304,7 @@ pub fn sanitized(name: &str) -> String {
             out.push('_');
         }
     }
-    out
+    out.into()
 }
 
 #[cfg(test)]
@@ -307,6 +335,9 @@ mod tests {
         );
         assert_eq!(source(series.topic()), Some("shop/web1:8080"));
         assert_eq!(in_words(series.topic()).as_deref(), Some("orders_total of shop on web1:8080"));
+        let cut = |job: &str| pattern([Some(job), Some("a b"), None]).replace(&"j".repeat(32), "…");
+        assert_eq!(cut(&"j".repeat(33)), "metrics/series/…j/a%20b/+/+");
+        assert_eq!(cut(&"j".repeat(34)), "metrics/series/…j~/a%20b/+/+");
         let escaped = "\n".repeat(DESCRIPTION_BYTES_MAX / 2);
         assert_eq!(Series::new(counter("a"), vec![("b", &escaped)]), Err(SeriesError::TooLong));
         assert_eq!(sanitized("5xx..per-café"), "_5xx_per_caf_");

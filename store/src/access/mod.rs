@@ -169,6 +169,9 @@ impl Access {
             self.allow_headers(record.topic).await?;
         }
         let mut writer = self.writer();
+        writer.expect(
+            records.iter().map(|it| it.topic.len() + it.key.len() + it.payload.len()).sum(),
+        );
         let partitions: Vec<_> =
             records.iter().map(|one| writer.add(one)).collect::<Result<_, _>>()?;
         let mut batches = HashMap::new();

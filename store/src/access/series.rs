@@ -1,13 +1,13 @@
 //! What the doors for metrics need to write and to query many topics that they know by name.
 
+use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
 
 use super::{Access, Spans};
 use crate::error::StoreError;
 use crate::history::{self, Hour};
-use crate::read::Sink;
 use crate::read::barrier::{self, READ_WAIT};
-use crate::read::newest::{newest_of, show};
+use crate::read::newest::show_named;
 use crate::read::span::Names;
 
 impl Access {
@@ -20,18 +20,21 @@ impl Access {
         behind.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
-    /// Passes the newest record of each of these topics to `sink`, so that a writer can recognize a repeat. It needs
-    /// the right to write the topics, so the caller must not show the records to its client.
+    /// Passes the newest record of each of these topics to `sink`, with the topic's place in the list. So a writer can
+    /// recognize a repeat. It needs only the right to write, so the caller must not show the records to its client.
     ///
     /// # Errors
     /// When the caller may not write one of the topics, or the disk does not answer.
-    pub fn last_written(&self, topics: &[&str], sink: Sink<'_>) -> Result<(), StoreError> {
+    pub fn last_written(
+        &self,
+        topics: &[&str],
+        sink: &mut dyn FnMut(usize, &Record<'_>),
+    ) -> Result<(), StoreError> {
         let rights = self.caller.rights()?;
         if let Some(topic) = topics.iter().find(|topic| !rights.may_write(topic.as_bytes())) {
             self.check_writing(topic)?;
         }
-        let partitions = &self.store.partitions;
-        show(partitions, &newest_of(partitions, topics), sink).map(drop)
+        show_named(&self.store.partitions, topics, sink)
     }
 
     /// Returns the number of series in the log, or of those of one source (`job/instance`).

@@ -6,7 +6,7 @@ use aklight_common::record::Record;
 use super::month::Month;
 use super::{HOUR_MS, MONTHS};
 use crate::error::StoreError;
-use crate::read::newest::{newest_of, show};
+use crate::read::newest::show_named;
 use crate::read::span;
 use crate::store::Store;
 
@@ -37,7 +37,7 @@ pub(crate) fn deleted_hours(
         let months: Vec<_> =
             here.iter().map(|(place, _)| format!("{}{}", MONTHS.prefix, topics[*place])).collect();
         let months: Vec<_> = months.iter().map(String::as_str).collect();
-        let mut add = |_, _, record: &Record<'_>| {
+        let mut add = |_, record: &Record<'_>| {
             let Some(month) = Month::read(record.payload) else { return };
             for (place, begin_ms) in month.hours() {
                 let end_ms = begin_ms.saturating_add(HOUR_MS);
@@ -49,7 +49,7 @@ pub(crate) fn deleted_hours(
                 }
             }
         };
-        show(&store.partitions, &newest_of(&store.partitions, &months), &mut add)?;
+        show_named(&store.partitions, &months, &mut add)?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern};
 use foldhash::fast::RandomState;
 
@@ -71,26 +72,39 @@ pub fn newest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<Newest> {
     all.into_iter().collect()
 }
 
-/// Like [`newest`], for topics that are given by name. The result has their order.
-#[must_use]
-pub fn newest_of(partitions: &Partitions, topics: &[&str]) -> Vec<Newest> {
-    let mut all = vec![None::<Newest>; topics.len()];
+/// Passes the newest record of each of these topics to `sink`, with the topic's place in the list. A topic must not be
+/// listed twice. Records that were deleted or damaged are skipped.
+///
+/// # Errors
+/// When the disk does not answer, or the stored records do not decode.
+pub fn show_named(
+    partitions: &Partitions,
+    topics: &[&str],
+    sink: &mut dyn FnMut(usize, &Record<'_>),
+) -> Result<(), StoreError> {
+    let mut newest = vec![None; topics.len()];
     for partition in partitions.iter() {
         let when = When::of(partition);
         for (place, stats) in partition.topics.among(topics) {
             let offset = Offset(stats.last);
             let time_us = when.came_in_us(offset, stats.last_time_us);
-            if all[place].as_ref().is_none_or(|known| known.time_us < time_us) {
-                all[place] = Some(Newest {
-                    topic: topics[place].to_owned(),
-                    partition: partition.id,
-                    offset,
-                    time_us,
-                });
+            if newest[place].is_none_or(|(known_us, _)| known_us < time_us) {
+                newest[place] = Some((time_us, (partition.id, offset, place)));
             }
         }
     }
-    all.into_iter().flatten().collect()
+    let mut all: Vec<_> = newest.into_iter().flatten().map(|(_, at)| at).collect();
+    all.sort_unstable();
+    for here in all.chunk_by(|one, next| one.0 == next.0) {
+        let offsets: Vec<_> = here.iter().map(|(_, offset, _)| *offset).collect();
+        let mut rest = here.iter();
+        reader::pick(partitions.find(here[0].0)?, &offsets, &mut |_, offset, record| {
+            if let Some((.., place)) = rest.find(|(_, wanted, _)| *wanted == offset) {
+                sink(*place, record);
+            }
+        })?;
+    }
+    Ok(())
 }
 
 /// Passes the records listed in `all` to `sink` in the order of the log, and returns how many were passed. Each batch

@@ -1,12 +1,13 @@
 //! The samples of one request by series, and what was refused of them.
 
-use std::collections::{BTreeMap, HashSet};
-use std::fmt;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
+use std::{fmt, mem};
 
 use aklight_common::metrics::{field, number};
-use aklight_common::record::Record;
 use aklight_common::series::{self, Family, Series};
 use aklight_store::Access;
+use foldhash::fast::RandomState;
 
 use super::too_large;
 use crate::doors::http::problem::Problem;
@@ -124,26 +125,14 @@ impl Batch {
 
     /// Compares each series with its newest stored sample.
     pub(super) fn compare(&mut self, store: &Access) -> Result<(), Problem> {
-        self.series.sort_by(|one, other| one.series.topic().cmp(other.series.topic()));
-        self.series.dedup_by(|next, kept| {
-            let is_same = next.series.topic() == kept.series.topic();
-            if is_same {
-                kept.samples.append(&mut next.samples);
-            }
-            is_same
-        });
+        self.join_equal_series();
         if self.series.iter().any(|points| points.bytes() > SERIES_BYTES_MAX) {
             return Err(too_large());
         }
         let topics: Vec<_> = self.series.iter().map(|points| points.series.topic()).collect();
-        let (mut stored, mut next) = (vec![None; topics.len()], 0);
-        store.last_written(&topics, &mut |_, _, record: &Record<'_>| {
-            // The previous request of a sender usually had the same series, so the search is rarely needed.
-            let guess = (topics.get(next) == Some(&record.topic)).then_some(next);
-            if let Some(at) = guess.or_else(|| topics.binary_search(&record.topic).ok()) {
-                stored[at] = Some(Stored::of(record.payload));
-                next = at + 1;
-            }
+        let mut stored = vec![None; topics.len()];
+        store.last_written(&topics, &mut |at, record| {
+            stored[at] = Some(Stored::of(record.payload))
         })?;
         for (points, last) in self.series.iter_mut().zip(stored) {
             (points.is_new, points.last) = (last.is_none(), last);
@@ -152,6 +141,19 @@ impl Batch {
             points.refuse_conflicts(&mut self.refusals);
         }
         Ok(())
+    }
+
+    /// Moves all samples of a series to its first entry, and removes its other entries.
+    fn join_equal_series(&mut self) {
+        let mut firsts =
+            HashMap::with_capacity_and_hasher(self.series.len(), RandomState::default());
+        let topics = self.series.iter().map(|points| points.series.topic()).enumerate();
+        let places = topics.map(|(at, topic)| (at, *firsts.entry(topic).or_insert(at)));
+        for (at, first) in places.filter(|(at, first)| at != first).collect::<Vec<_>>() {
+            let samples = mem::take(&mut self.series[at].samples);
+            self.series[first].samples.extend(samples);
+        }
+        self.series.retain(|points| !points.samples.is_empty());
     }
 
     /// Removes each new series for whose topic `reason` returns a reason.
@@ -233,9 +235,10 @@ impl Points {
         self.samples.len() * self.series.record_bytes()
     }
 
-    /// Returns the payloads. Their interval follows a longer gap at once and a shorter one slowly, because readers wait
-    /// that long for the next sample, and a sender that ends sends its last sample early.
-    pub(super) fn payloads(&self) -> impl Iterator<Item = Vec<u8>> {
+    /// Appends the payloads to `out`, and returns where each is. Their interval follows a longer gap at once and a
+    /// shorter one slowly, because readers wait that long for the next sample, and a sender that ends sends its last
+    /// sample early.
+    pub(super) fn put_payloads(&self, out: &mut Vec<u8>) -> impl Iterator<Item = Range<usize>> {
         let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
         let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
         self.samples.iter().map(move |point| {
@@ -247,15 +250,17 @@ impl Points {
                     .min(INTERVAL_MS_MAX)
             });
             last = Some((point.ts_ms, interval_ms));
-            let mut payload = self.series.payload(point.ts_ms, point.value, interval_ms);
+            let start = out.len();
+            self.series.put_payload(out, point.ts_ms, point.value, interval_ms);
             if let Some(id) = point.delta {
                 deltas.push(id);
                 deltas.drain(..deltas.len().saturating_sub(DELTAS_KEPT));
                 let ids: Vec<_> = deltas.iter().map(|id| format!("{id:x}")).collect();
                 // The field comes first, because a label may have the same name.
-                payload.splice(1..1, format!("\"deltas\":\"{}\",", ids.join(" ")).into_bytes());
+                let field = format!("\"deltas\":\"{}\",", ids.join(" "));
+                out.splice(start + 1..start + 1, field.into_bytes());
             }
-            payload
+            start..out.len()
         })
     }
 }

@@ -22,6 +22,7 @@ use aklight_common::record::Record;
 use aklight_common::series;
 use aklight_store::Access;
 use axum::http::{HeaderMap, HeaderName, StatusCode};
+use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
@@ -95,6 +96,8 @@ impl Ingest {
         }
         let _creating = creating.filter(|_| has_new(&batch));
         write(store, &batch.series).await?;
+        // Freeing ten thousand series takes some milliseconds, for which the sender need not wait.
+        tokio::task::spawn_blocking(move || drop(batch.series));
         Ok(batch.refusals)
     }
 }
@@ -153,15 +156,19 @@ fn limited(mut batch: Batch, store: &Access, (all_max, source_max): (usize, usiz
 /// Stores the samples. Those of one series are in one batch, so they are all stored or none is.
 async fn write(store: &Access, all: &[Points]) -> Result<(), Problem> {
     let mut rest = all.iter().peekable();
+    let mut payloads =
+        Vec::with_capacity(all.iter().map(Points::bytes).sum::<usize>().min(PART_BYTES));
     while rest.peek().is_some() {
         let (mut part, mut bytes) = (Vec::new(), 0);
+        payloads.clear();
         while let Some(points) = rest.next_if(|_| bytes < PART_BYTES) {
             let topic = points.series.topic();
             let key = series::source(topic).unwrap_or_default().as_bytes();
-            part.extend(points.payloads().map(|payload| (topic, key, payload)));
+            part.extend(points.put_payloads(&mut payloads).map(|place| (topic, key, place)));
             bytes += points.bytes();
         }
-        let records = part.iter().map(|(topic, key, payload)| Record::new(topic, key, payload));
+        let records =
+            part.into_iter().map(|(topic, key, place)| Record::new(topic, key, &payloads[place]));
         // Without the box, the type of this future is too deep for the compiler's limit.
         Box::pin(store.write_all(&records.collect::<Vec<_>>())).await?;
     }
@@ -176,11 +183,18 @@ fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large: send smaller batches")
 }
 
-/// Decodes Protocol Buffers, unless they would take too much memory.
-fn decode<M: prost::Message + Default>(bytes: &[u8]) -> Result<M, Problem> {
-    if fields(bytes, NESTING_MAX) > FIELDS_MAX {
-        return Err(too_large());
+/// Decodes a request in Protocol Buffers, unless it would take too much memory. Its metrics stay encoded, and are
+/// decoded one at a time. That is faster, because their memory is used again while it is in the cache.
+fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
+    // A field has at least two bytes.
+    if bytes.len() > 2 * FIELDS_MAX && fields(&bytes, NESTING_MAX) > FIELDS_MAX {
+        Err(too_large())
+    } else {
+        decode(bytes)
     }
+}
+
+fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {
     M::decode(bytes).map_err(|error| Problem::nonsense(error.to_string()))
 }
 

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use prost::Message;
 
 use super::batch::{Batch, Point};
-use super::{DECODED_BYTES_MAX, decode, header, too_large};
+use super::{DECODED_BYTES_MAX, decode, decode_request, header, too_large};
 use crate::doors::http::problem::Problem;
 use crate::doors::http::{Shared, Visitor};
 
@@ -21,8 +21,9 @@ const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 #[derive(Message)]
 struct WriteRequest {
-    #[prost(message, repeated, tag = "1")]
-    series: Vec<TimeSeries>,
+    /// Each is a [`TimeSeries`].
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    series: Vec<Bytes>,
 }
 
 #[derive(Message)]
@@ -89,9 +90,10 @@ fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
         return Err(too_large());
     }
     let request: WriteRequest =
-        decode(&snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?)?;
+        decode_request(snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?.into())?;
     let mut numbers = 0..;
-    for TimeSeries { labels, samples, histograms } in &request.series {
+    for series in request.series {
+        let TimeSeries { labels, samples, histograms } = decode(&series[..])?;
         let name = labels.iter().find(|label| label.name == NAME).map_or("", |label| &label.value);
         if !histograms.is_empty() {
             let points = numbers.by_ref().take(histograms.len());

@@ -6,6 +6,7 @@
 
 use std::str::FromStr;
 
+use bytes::Bytes;
 use prost::Message;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -43,8 +44,10 @@ pub struct Resource {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ScopeMetrics {
-    #[prost(message, repeated, tag = "2")]
-    pub metrics: Vec<Metric>,
+    /// Each is a [`Metric`], in the encoding of the request.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    #[serde(deserialize_with = "objects")]
+    pub metrics: Vec<Bytes>,
 }
 
 #[derive(Message, Deserialize)]
@@ -291,6 +294,21 @@ fn number<'de, D: Deserializer<'de>, T: FromStr + Default>(json: D) -> Result<T,
 
 fn numbers<'de, D: Deserializer<'de>, T: FromStr>(json: D) -> Result<Vec<T>, D::Error> {
     Ok(Vec::<Number<T>>::deserialize(json)?.into_iter().map(|Number(number)| number).collect())
+}
+
+/// The text of a JSON object. Other values are refused at once, because the limit on fields does not count them.
+struct Object(Bytes);
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        let text = Some(<&RawValue>::deserialize(json)?.get()).filter(|text| text.starts_with('{'));
+        text.map(|text| Self(text.to_owned().into()))
+            .ok_or_else(|| D::Error::custom("expected an object"))
+    }
+}
+
+fn objects<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<Bytes>, D::Error> {
+    Ok(Vec::<Object>::deserialize(json)?.into_iter().map(|Object(text)| text).collect())
 }
 
 /// OTLP requires the number, but general encoders of Protocol Buffers write the name.

@@ -18,8 +18,9 @@ use axum::response::{IntoResponse, Response};
 use flate2::read::MultiGzDecoder;
 use prost::Message;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, header, too_large};
+use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, header, too_large};
 use crate::doors::http::problem::Problem;
 use crate::doors::http::{Shared, Visitor};
 use messages::{ExportRequest, ExportResponse, PartialSuccess, Status};
@@ -58,7 +59,9 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, batch);
+    let metric =
+        move |bytes: &[u8]| if is_json { from_json(bytes, "a metric") } else { decode(bytes) };
+    let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, metric, batch);
     Ok(match super::store(shared, store, add).await {
         Ok(refusals) => {
             let partial_success = (refusals.count() > 0).then(|| PartialSuccess {
@@ -88,10 +91,11 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
         return Err(too_large());
     }
-    if is_json {
-        return serde_json::from_slice(&body).map_err(|error| Problem::nonsense(error.to_string()));
-    }
-    decode(&body)
+    if is_json { from_json(&body, "the body") } else { decode_request(body) }
+}
+
+fn from_json<M: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<M, Problem> {
+    serde_json::from_slice(bytes).map_err(|error| Problem::nonsense(format!("{error} of {what}")))
 }
 
 fn encoded(message: &(impl Message + Serialize), is_json: bool) -> Response {

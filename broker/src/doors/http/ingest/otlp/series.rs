@@ -40,7 +40,7 @@ const PLACE: [&str; 6] = [
 /// The bounds for exponential histograms are 2 to these powers: from a millisecond in seconds to a GiB in bytes.
 const POWERS: RangeInclusive<i32> = -10..=30;
 
-type Labels<'a> = Vec<(String, Cow<'a, str>)>;
+type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// Adds the points of one resource.
 struct Writer<'a> {
@@ -62,7 +62,11 @@ struct Origin<'a> {
     delta_ns: Option<u64>,
 }
 
-pub fn add(request: &ExportRequest, batch: &mut Batch) -> Result<(), Problem> {
+pub fn add(
+    request: &ExportRequest,
+    decode: impl Fn(&[u8]) -> Result<Metric, Problem>,
+    batch: &mut Batch,
+) -> Result<(), Problem> {
     let mut number = 0;
     for of_resource in &request.resource_metrics {
         let attributes = of_resource.resource.as_ref().map_or(&[][..], |it| &it.attributes);
@@ -74,7 +78,7 @@ pub fn add(request: &ExportRequest, batch: &mut Batch) -> Result<(), Problem> {
         let instance = instance.map_or_else(place, Cow::into_owned);
         let mut writer = Writer { batch, job, instance, number, newest_ms: 0 };
         let mut metrics = of_resource.scope_metrics.iter().flat_map(|scope| &scope.metrics);
-        metrics.try_for_each(|metric| writer.metric(metric))?;
+        metrics.try_for_each(|metric| writer.metric(&decode(metric)?))?;
         writer.target_info(attributes)?;
         number = writer.number;
     }
@@ -227,25 +231,21 @@ impl Writer<'_> {
             return Ok(());
         }
         for (ending, further, value) in samples {
-            let name = [family.name, ending].concat();
+            let name = Cow::from(family.name) + ending;
             let further =
                 further.map(|(name, number)| (name, number.to_string().replace("inf", "+Inf")));
-            let own = origin.labels.iter().map(|(name, value)| (name.as_str(), &**value));
+            let mut labels = Vec::with_capacity(origin.labels.len() + 3);
+            labels.extend(origin.labels.iter().map(|(name, value)| (&**name, &**value)));
             let source = [("job", self.job.as_str()), ("instance", &self.instance)];
-            let labels = own
-                .chain(source.into_iter().filter(|(_, value)| !value.is_empty()))
-                .chain(further.iter().map(|(name, value)| (*name, value.as_str())));
+            labels.extend(source.into_iter().filter(|(_, value)| !value.is_empty()));
+            labels.extend(further.iter().map(|(name, value)| (*name, value.as_str())));
             let unit = if matches!(ending, "_bucket" | "_count") { "" } else { family.unit };
             let delta = origin.delta_ns.map(|ns| {
                 crc32c::crc32c([ns, value.to_bits()].map(u64::to_le_bytes).as_flattened())
             });
             let value = Some(value).filter(|_| !origin.has_ended);
             let point = Point { ts_ms, value, number: self.number, delta };
-            self.batch.add(
-                Family { name: &name, unit, ..family },
-                labels.collect(),
-                vec![point],
-            )?;
+            self.batch.add(Family { name: &name, unit, ..family }, labels, vec![point])?;
         }
         Ok(())
     }
