@@ -7,6 +7,7 @@ use aklight_broker::doors::kafka::batch::{Batches, Producer};
 use aklight_broker::doors::kafka::wire::{Out, Reader};
 use aklight_common::ports;
 use aklight_common::record::{Extras, Stored};
+use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use crate::support::{BrokerProcess, PATIENCE, TWO_SEGMENTS, command, wait_for};
 use crate::{Site, outlive_retention};
@@ -119,6 +120,9 @@ fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
     let batches: Vec<_> = names.iter().map(|name| (name.as_str(), &first[..])).collect();
     kafka.0.write_all(&produce(&batches)).expect("sent");
     assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
+    let mut other = Kafka::connect(site.kafka);
+    assert_eq!(other.produce("new", Some(1), 1), (56, -1), "it has overtaken the first batch");
+    assert_eq!(kafka.produce("idle", Some(1), 1), (56, -1), "it may have overtaken one");
     // Both batches are in one request, so the first cannot be stored yet when the second is looked at.
     kafka
         .0
@@ -126,6 +130,79 @@ fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
         .expect("sent");
     assert_eq!(kafka.produced(), [(0, 16_385), (56, -1)]);
     assert_eq!(kafka.produce("idle", Some(2), 1), (0, 16_386));
+    assert_eq!(other.produce("new", Some(0), 1), (0, 16_387));
+    assert_eq!(other.produce("new", Some(1), 1), (0, 16_388));
+}
+
+#[test]
+fn large_requests_that_wait_do_not_block_producers() {
+    let site = Site::start(&[]);
+    let padding = vec![0; (16 << 20) - 100];
+    let fetch = request(1, 4, |out| {
+        out.i32(-1).i32(300_000).i32(1).i32(1000).i8(0).count(0).bytes(&padding)
+    });
+    let mut waiting = [(); 8].map(|()| Kafka::connect(site.kafka));
+    // The broker closes the connections for which it has no memory.
+    waiting.iter_mut().for_each(|kafka| _ = kafka.0.write_all(&fetch.repeat(2)));
+    assert_eq!(Kafka::connect(site.kafka).produce("a", None, 30_000), (0, 0));
+}
+
+#[test]
+fn large_responses_that_are_not_read_share_a_memory_limit() {
+    let site = Site::start(&[]);
+    let commit = request(8, 0, |out| {
+        out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(&"x".repeat(4096))
+    });
+    Kafka::connect(site.kafka).ask(&commit, |r| r.i32());
+    let fetch = request(9, 1, |out| {
+        (0..16_000).fold(out.string("g").count(1).string("a").count(16_000), |out, _| out.i32(0))
+    });
+    let mut clients = [(); 3].map(|()| Kafka::connect(site.kafka));
+    let answered = clients.each_mut().map(|kafka| {
+        kafka.0.write_all(&fetch).expect("sent");
+        kafka.0.read_exact(&mut [0]).is_ok()
+    });
+    assert_eq!(answered, [true, true, false]);
+}
+
+#[test]
+fn a_request_cannot_start_many_large_decoders() {
+    let mut bytes = batch(None, 1);
+    // A batch has its length at byte 8, its checksum at 17, its attributes at 21, and its records at 61.
+    let records = bytes.split_off(61);
+    let mut encoder =
+        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max4MB), bytes);
+    encoder.write_all(&records).expect("compressed");
+    let mut bytes = encoder.finish().expect("compressed");
+    bytes[22] |= 3;
+    let (length, checksum) = (bytes.len() as u32 - 12, crc32c::crc32c(&bytes[21..]));
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
+    let site = Site::start(&[]);
+    let mut kafka = Kafka::connect(site.kafka);
+    kafka.0.write_all(&produce(&[("a", &bytes[..]); 500])).expect("sent");
+    let answers = kafka.produced();
+    assert_eq!((answers[300], answers[499]), ((0, 300), (56, -1)));
+}
+
+#[test]
+fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
+    let site = Site::start(&[]);
+    let mut kafka = Kafka::connect(site.kafka);
+    let mut join = |group: usize, member: &str, bytes| {
+        let join = request(11, 0, |out| {
+            out.string(&group.to_string()).i32(1_800_000).string(member).string("consumer");
+            out.count(1).string("range").bytes(&vec![0; bytes])
+        });
+        kafka.ask(&join, |r| {
+            let (code, _generation, _protocol) = (r.i16()?, r.i32()?, r.string()?);
+            Some((code, r.string()?.to_owned()))
+        })
+    };
+    let ids: Vec<_> = (0..140).map(|group| join(group, "", 0).1).collect();
+    let codes: Vec<_> = (0..140).map(|group| join(group, &ids[group], 1_000_000).0).collect();
+    assert_eq!((codes[0], codes[139]), (0, 15));
+    assert_eq!(join(139, &ids[139], 1000).0, 0, "an ordinary member can still join again");
 }
 
 #[test]

@@ -237,6 +237,12 @@ impl Access {
         (me, self.store.sessions.group().role().leader(me))
     }
 
+    /// Returns the Raft term of the metadata's last entry. It rises whenever the metadata gets a new leader.
+    #[must_use]
+    pub fn metadata_term(&self) -> u64 {
+        self.store.sessions.group().log().bounds().last.map_or(0, |(term, _)| term.0)
+    }
+
     /// Whether a majority of the voting brokers has answered this one within the last seconds. If not, its copies may
     /// be outdated.
     #[must_use]

@@ -47,7 +47,7 @@ pub struct Link {
 /// What all connections of a door use.
 pub(super) struct Common {
     pub(super) store: Arc<Store>,
-    stalled_max: Duration,
+    pub(super) stalled_max: Duration,
     large_frames: Arc<Semaphore>,
     turns: [Mutex<()>; 32],
 }

@@ -11,7 +11,7 @@ use aklight_common::record::{ExtrasBuf, Stored, put_varint};
 use super::code::{
     CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE, Refusal, UNSUPPORTED_FOR_MESSAGE_FORMAT,
 };
-use super::unpack::unpack;
+use super::unpack::{effort, unpack};
 use super::wire::Reader;
 
 /// The header of a record whose key is empty, but not null.
@@ -51,6 +51,8 @@ pub struct Batch<'a> {
     pub producer: Option<Producer>,
     /// The number of records, at least 1.
     pub count: u32,
+    /// The least number of bytes that the batch counts for in its request, because of its compression.
+    pub(super) effort: usize,
     records: Cow<'a, [u8]>,
 }
 
@@ -101,7 +103,13 @@ impl<'a> Batch<'a> {
             return Err(Refusal::of_transaction());
         }
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
-        Ok(Self { producer, count, records: unpack(attributes & CODEC, r.rest, bytes_max)? })
+        let codec = attributes & CODEC;
+        Ok(Self {
+            producer,
+            count,
+            effort: effort(codec, r.rest),
+            records: unpack(codec, r.rest, bytes_max)?,
+        })
     }
 
     /// Returns the size of the records without compression, in bytes.

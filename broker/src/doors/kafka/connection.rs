@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 use super::code::DUPLICATE_SEQUENCE_NUMBER;
-use super::door::{Client, KafkaDoor};
+use super::door::{Client, KafkaDoor, LARGE_BYTES};
 use super::fetch::{self, Fetching};
 use super::login::{self, decode, response, send};
 use super::produce::{self, Produced};
@@ -42,7 +42,8 @@ const LAST_WORK: Duration = Duration::from_secs(1);
 enum Work {
     /// Records that are on their way, the beginning of their response, and whether the client expects it.
     Produced(Produced, Out, bool),
-    Other(Bytes),
+    /// Any other request, with its share of the door's memory if it is large.
+    Other(Bytes, Option<OwnedSemaphorePermit>),
 }
 
 /// Work with its share of the connection's memory.
@@ -108,26 +109,35 @@ async fn read(
         };
         client.door.common.store.stats().bytes_received.inc_by(frame.bytes.len() as u64);
         let (header, request) = decode(&frame.bytes)?;
-        let bytes = match &request {
-            Request::Produce { topics, .. } => {
-                request.items() * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>()
-            }
-            _ => frame.bytes.len(),
-        };
-        let share = memory.clone().acquire_many_owned(bytes.min(WORK_BYTES_MAX) as u32).await;
-        let (share, room) =
-            (share.map_err(io::Error::other)?, queue.reserve().await.map_err(io::Error::other)?);
-        let mut sent = frame.bytes.len();
+        let (items, mut sent) = (request.items(), frame.bytes.len());
         if let Request::Produce { is_transactional, acks, topics } = request {
+            let bytes = items * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>();
+            // A large frame holds memory that other producers need, so it may not wait long behind other requests.
+            let patience =
+                if sent > LARGE_BYTES { client.door.common.stalled_max } else { Duration::MAX };
+            let (room, share) = timeout(patience, room_in(&queue, &memory, bytes)).await??;
             let produced = produce::begin(client, (is_transactional, acks), topics).await;
             sent = sent.max(produced.bytes);
             room.send((Work::Produced(produced, response(header), acks != 0), share));
+            drop(frame);
         } else {
-            room.send((Work::Other(frame.bytes.clone()), share));
+            let work = Work::Other(frame.bytes.clone(), client.door.reserve(sent)?);
+            drop(frame);
+            let (room, share) = room_in(&queue, &memory, sent).await?;
+            room.send((work, share));
         }
-        drop(frame);
         caller.pace(1, sent as u64).await;
     }
+}
+
+/// Waits until the connection's queue and memory have room for a request of `bytes`.
+async fn room_in<'a>(
+    queue: &'a mpsc::Sender<Queued>,
+    memory: &Arc<Semaphore>,
+    bytes: usize,
+) -> io::Result<(mpsc::Permit<'a, Queued>, OwnedSemaphorePermit)> {
+    let share = memory.clone().acquire_many_owned(bytes.min(WORK_BYTES_MAX) as u32).await;
+    Ok((queue.reserve().await.map_err(io::Error::other)?, share.map_err(io::Error::other)?))
 }
 
 async fn answer(
@@ -143,7 +153,10 @@ async fn answer(
                 let refusal = refusal.filter(|refusal| refusal.code != DUPLICATE_SEQUENCE_NUMBER);
                 client.door.common.store.stats().commands_refused.inc_by(refusal.is_some().into());
                 match refusal {
-                    _ if is_expected => send(&mut output, out).await?,
+                    _ if is_expected => {
+                        let _share = client.door.reserve(out.bytes.len())?;
+                        send(&mut output, out).await?;
+                    }
                     // With acks=0, closing the connection is the only way to report an error.
                     Some(refusal) => {
                         return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));
@@ -152,14 +165,15 @@ async fn answer(
                 }
             }
             // A client would stay with a broker that is cut off, and wait for records. So it is sent to the others.
-            Work::Other(_) if !client.access.hears_majority() => break,
-            Work::Other(frame) => {
+            Work::Other(..) if !client.access.hears_majority() => break,
+            Work::Other(frame, _large) => {
                 let (header, request) = decode(&frame)?;
                 let mut out = response(header);
                 let _share = match request {
                     Request::Fetch(fetch) => fetching.fetch(client, fetch, &mut out).await,
                     other => {
-                        Box::pin(respond(client, header, other, &mut out)).await.map(|()| None)?
+                        Box::pin(respond(client, header, other, &mut out)).await?;
+                        client.door.reserve(out.bytes.len())?
                     }
                 };
                 send(&mut output, out).await?;

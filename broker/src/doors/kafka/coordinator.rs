@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::group::Group;
 use crate::doors::framed::millis;
 
-/// No member is added once all members together take this much memory, in bytes.
+/// The memory that the members of all groups may take, in bytes. Those of one account may take three quarters of it.
 const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct Coordinator {
@@ -24,6 +24,8 @@ pub(super) struct Coordinator {
 }
 
 struct Term {
+    /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
+    number: u64,
     /// When this broker became the coordinator. The members of saved groups count as heard at that time.
     since_ms: u64,
     groups: HashMap<String, Group>,
@@ -40,14 +42,17 @@ impl Coordinator {
     }
 
     /// Calls `act` with a group and the time. `load` returns the saved group, and is called if it is not in memory.
+    /// `number` is the Raft term of the metadata.
     pub(super) fn with<T>(
         &self,
-        id: &str,
+        (number, id): (u64, &str),
         load: impl FnOnce() -> Option<Group>,
         act: impl FnOnce(&mut Group, u64) -> T,
     ) -> T {
         let (now_ms, mut term) = (millis(self.began.elapsed()), self.term.lock());
-        let term = term.get_or_insert_with(|| Term { since_ms: now_ms, groups: HashMap::new() });
+        term.take_if(|term| term.number < number);
+        let term =
+            term.get_or_insert_with(|| Term { number, since_ms: now_ms, groups: HashMap::new() });
         let (id, mut group) = term.groups.remove_entry(id).unwrap_or_else(|| {
             let mut group = load().unwrap_or_default();
             group.members.iter_mut().for_each(|member| member.heard_ms = term.since_ms);
@@ -67,16 +72,58 @@ impl Coordinator {
         result
     }
 
-    /// Forgets the groups without members. Returns whether there is memory for `bytes` more.
-    pub(super) fn make_room(&self, bytes: usize) -> bool {
-        let (now_ms, mut used) = (millis(self.began.elapsed()), bytes);
+    /// Forgets the groups without members. Returns whether there is memory for `bytes` more of this account.
+    pub(super) fn make_room(&self, account: &str, bytes: usize) -> bool {
+        let (now_ms, mut used, mut own) = (millis(self.began.elapsed()), bytes, bytes);
         if let Some(term) = &mut *self.term.lock() {
             term.groups.retain(|_, group| {
                 group.tick(now_ms);
-                used += group.members.iter().map(super::group::Member::bytes).sum::<usize>();
+                for member in &group.members {
+                    used += member.bytes();
+                    own += if member.account == account { member.bytes() } else { 0 };
+                }
                 !group.members.is_empty()
             });
         }
-        used <= BYTES_MAX
+        used <= BYTES_MAX && own <= BYTES_MAX / 4 * 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::group::{Member, Opaque};
+    use super::*;
+
+    fn saved(assignment_bytes: usize) -> Option<Group> {
+        let (mut group, assignment) = (Group::default(), Opaque(vec![0; assignment_bytes]));
+        group.members.push(Member {
+            account: "shop".into(),
+            session_ms: 10_000,
+            assignment,
+            ..Member::default()
+        });
+        Some(group)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn members_get_a_new_session_timeout_in_each_term() {
+        let coordinator = Coordinator::new();
+        let members = |term| coordinator.with((term, "g"), || saved(0), |it, _| it.members.len());
+        assert_eq!(members(1), 1);
+        tokio::time::advance(Duration::from_secs(11)).await;
+        assert_eq!(members(3), 1);
+        tokio::time::advance(Duration::from_secs(11)).await;
+        assert_eq!(members(3), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_account_cannot_use_all_memory() {
+        let coordinator = Coordinator::new();
+        coordinator.with((1, "g"), || saved(100 << 20), |_, _| ());
+        assert!(!coordinator.make_room("shop", 1));
+        assert!(coordinator.make_room("garden", 1));
+        assert!(!coordinator.make_room("garden", 30 << 20));
     }
 }

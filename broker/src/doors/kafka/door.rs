@@ -1,19 +1,26 @@
 //! The state that all Kafka connections share, and what a request knows about its client.
 
-use std::collections::HashMap;
+use std::io;
 use std::sync::Arc;
 
-use aklight_common::{BrokerId, PartitionId};
+use aklight_common::BrokerId;
 use aklight_store::{Access, Store};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::coordinator::Coordinator;
+use super::firsts::Firsts;
 use crate::config::{Limits, host_of};
 use crate::doors::framed::Common;
 
 /// The memory that all connections may use for large answers to Fetch, in bytes.
 const ANSWERS_BYTES: usize = 128 << 20;
+
+/// The memory that all connections may use for large requests and responses that hold no records, in bytes.
+const OTHERS_BYTES: usize = 128 << 20;
+
+/// A request or a response counts as large above this size, in bytes.
+pub(super) const LARGE_BYTES: usize = 64 << 10;
 
 /// The number of Produce requests that may be unpacked at once. A small one can take 48 MiB until the store has it.
 const UNPACKING_MAX: usize = 8;
@@ -23,6 +30,7 @@ pub struct KafkaDoor {
     pub(super) common: Common,
     pub(super) coordinator: Coordinator,
     pub(super) answers: Arc<Semaphore>,
+    others: Arc<Semaphore>,
     pub(super) unpacking: Semaphore,
     /// The address that clients are told for each listener of this broker.
     advertised: Vec<String>,
@@ -38,8 +46,19 @@ impl KafkaDoor {
             common,
             coordinator: Coordinator::new(),
             answers,
+            others: Arc::new(Semaphore::new(OTHERS_BYTES)),
             unpacking: Semaphore::new(UNPACKING_MAX),
             advertised,
+        })
+    }
+
+    /// Reserves memory for a request or a response without records, if it is large. The bytes are already in memory,
+    /// so waiting would not help. An error closes the connection instead, and the client tries again.
+    pub(super) fn reserve(&self, bytes: usize) -> io::Result<Option<OwnedSemaphorePermit>> {
+        let take = || self.others.clone().try_acquire_many_owned(bytes as u32);
+        (bytes > LARGE_BYTES).then(take).transpose().map_err(|_| {
+            let text = "other clients use all memory for large requests and responses";
+            io::Error::new(io::ErrorKind::InvalidData, text)
         })
     }
 }
@@ -52,8 +71,7 @@ pub(super) struct Client {
     pub(super) listener: usize,
     /// The client's IP address.
     pub(super) host: String,
-    /// For each producer that a partition may have forgotten: the sequence number of the batch that must be stored first.
-    pub(super) firsts: Mutex<HashMap<(String, PartitionId), i32>>,
+    pub(super) firsts: Mutex<Firsts>,
 }
 
 /// A broker as a client reaches it.

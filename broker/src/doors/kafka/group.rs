@@ -8,6 +8,8 @@
 //!
 //! The oldest member is the leader. Times are milliseconds on a monotonic clock.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -17,9 +19,14 @@ use super::code::{
     INCONSISTENT_GROUP_PROTOCOL, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID,
 };
 use super::request::Who;
+use super::wire::Reader;
 
 /// The maximum number of members. Members beyond the number of partitions get no records anyway.
 const MEMBERS_MAX: usize = 1000;
+
+/// Each member has memory reserved for a subscription and an assignment of this many bytes. So ordinary groups can
+/// still rebalance when the coordinator's memory is used up.
+pub(super) const RESERVED_BYTES: usize = 16 << 10;
 
 /// Bytes that only the clients interpret. They are saved in base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +53,8 @@ pub(super) struct Member {
     pub(super) instance: Option<String>,
     pub(super) client_id: String,
     pub(super) host: String,
+    #[serde(default)]
+    pub(super) account: String,
     pub(super) session_ms: u64,
     pub(super) rebalance_ms: u64,
     pub(super) protocols: Vec<(String, Opaque)>,
@@ -63,12 +72,22 @@ impl Member {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, bytes)| &bytes.0[..])
     }
 
-    /// Returns about how much memory the member takes, in bytes.
+    /// Returns the topics of a consumer. Its metadata begins with a version number and the list of them.
+    fn topics(&self, protocol: &str) -> Option<BTreeSet<&str>> {
+        let mut reader = Reader { rest: self.metadata(protocol)?.get(2..)?, version: 0 };
+        Some(reader.list(Reader::string)?.collect())
+    }
+
+    /// Returns how many bytes of the coordinator's memory the member counts for.
     pub(super) fn bytes(&self) -> usize {
+        self.subscription_bytes().max(RESERVED_BYTES) + self.assignment.0.len().max(RESERVED_BYTES)
+    }
+
+    /// Returns the size of what the member has sent when it joined, in bytes.
+    pub(super) fn subscription_bytes(&self) -> usize {
         let protocols = self.protocols.iter().map(|(name, bytes)| 64 + name.len() + bytes.0.len());
         let names = self.client_id.len() + self.instance.as_ref().map_or(0, String::len);
-        // A member counts for more than its size, because it may send a larger subscription later.
-        (32 << 10) + names + protocols.sum::<usize>() + self.assignment.0.len()
+        names + protocols.sum::<usize>()
     }
 }
 
@@ -173,7 +192,7 @@ impl Group {
     }
 
     /// Lets a member into the next generation. `who` has no member id if it is new. A new member replaces one with the
-    /// same instance id.
+    /// same instance id. If it reads the same topics, it takes over the assignment, and the group stays stable.
     pub(super) fn join(
         &mut self,
         who: Who<'_>,
@@ -196,7 +215,18 @@ impl Group {
             return Err(INCONSISTENT_GROUP_PROTOCOL);
         }
         let member = Member { heard_ms: now_ms, has_joined: true, ..member };
+        let is_restart = who.member.is_empty() && self.phase == Phase::Stable;
+        let reads_same = |old: &Member| {
+            old.topics(&self.protocol).is_some_and(|it| Some(it) == member.topics(&self.protocol))
+        };
         match known {
+            Some(nth)
+                if is_restart && protocol_type == "consumer" && reads_same(&self.members[nth]) =>
+            {
+                let assignment = std::mem::take(&mut self.members[nth].assignment);
+                self.members[nth] = Member { assignment, has_joined: false, ..member };
+                return Ok(());
+            }
             Some(nth) => self.members[nth] = member,
             None if self.members.len() < MEMBERS_MAX => self.members.push(member),
             None => return Err(GROUP_MAX_SIZE_REACHED),
@@ -319,6 +349,26 @@ mod tests {
             group.tick(now_ms);
         }
         assert_eq!((group.generation, group.leader(), group.members.len()), (3, "b", 1));
+    }
+
+    #[test]
+    fn a_static_member_restarts_without_a_rebalance_unless_its_topics_change() {
+        let reading =
+            |topic| vec![("range".to_owned(), Opaque(vec![0, 0, 0, 0, 0, 1, 0, 1, topic]))];
+        let of_host = |id| Who { instance: Some("host"), ..who(id, 2) };
+        let mut group = two();
+        (group.members[1].instance, group.members[1].protocols) =
+            (Some("host".into()), reading(b't'));
+        let restart = |group: &mut Group, id: &str, topic| {
+            let (id, protocols, assignment) = (id.into(), reading(topic), Opaque::default());
+            let member = Member { id, protocols, assignment, ..group.members[1].clone() };
+            group.join(of_host(""), "consumer", member, 0).expect("joins");
+            group.heartbeat(who("a", 2), 0)
+        };
+        assert_eq!(restart(&mut group, "c", b't'), Ok(()));
+        assert_eq!(group.sync(of_host("c"), std::iter::empty(), 0), Ok(Some(b"1".to_vec())));
+        assert_eq!(group.heartbeat(of_host("b"), 0), Err(FENCED_INSTANCE_ID));
+        assert_eq!(restart(&mut group, "d", b'u'), Err(REBALANCE_IN_PROGRESS));
     }
 
     #[test]

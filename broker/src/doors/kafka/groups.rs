@@ -11,7 +11,7 @@ use super::code::{
     UNKNOWN_MEMBER_ID,
 };
 use super::door::Client;
-use super::group::{Group, Member, Opaque, Phase};
+use super::group::{Group, Member, Opaque, Phase, RESERVED_BYTES};
 use super::request::{Join, Who};
 use super::topics::OPERATIONS_OMITTED;
 use super::wire::{List, Out};
@@ -64,7 +64,15 @@ impl Client {
     ) -> Result<T, Code> {
         let saved = self.access.show_state(MEMBERS, id).map_err(|error| code::of_group(&error))?;
         self.check_coordinator()?;
-        self.door.coordinator.with(id, || serde_json::from_str(&saved?.value).ok(), act)
+        let load = || serde_json::from_str(&saved?.value).ok();
+        self.door.coordinator.with((self.access.metadata_term(), id), load, act)
+    }
+
+    /// Checks that the coordinator has memory for `bytes` more. The client tries again after the error.
+    fn check_room(&self, bytes: usize) -> Result<(), Code> {
+        let has_room =
+            bytes == 0 || self.door.coordinator.make_room(self.access.caller().name(), bytes);
+        if has_room { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
     }
 
     /// Calls `look` with a group until it returns a value.
@@ -97,7 +105,7 @@ impl Client {
             keep_ms: MEMBERS_KEEP_MS,
             ..ClientState::default()
         });
-        if (old.is_some() || new.is_some())
+        if old.as_ref().map(|it| &it.value) != new.as_ref().map(|it| &it.value)
             && let Err(error) = saved.replace(old.as_deref(), new).await
         {
             tracing::debug!(%error, "the members of a group are not saved");
@@ -206,6 +214,7 @@ fn enter(client: &Client, client_id: &str, join: &Join<'_>, id: &str) -> Result<
         instance: join.who.instance.map(str::to_owned),
         client_id: client_id.to_owned(),
         host: client.host.clone(),
+        account: client.access.caller().name().to_owned(),
         session_ms: join.session_ms.unsigned_abs().into(),
         rebalance_ms: join.rebalance_ms.max(*SESSION_MS.start()).unsigned_abs().into(),
         protocols: protocols
@@ -216,9 +225,8 @@ fn enter(client: &Client, client_id: &str, join: &Join<'_>, id: &str) -> Result<
     if member.bytes() > MEMBER_BYTES_MAX {
         return Err(GROUP_MAX_SIZE_REACHED);
     }
-    // The groups that exist go on when the memory is used up. A new member tries again.
-    if join.who.member.is_empty() && !client.door.coordinator.make_room(MEMBER_BYTES_MAX) {
-        return Err(COORDINATOR_NOT_AVAILABLE);
+    if join.who.member.is_empty() || member.subscription_bytes() > RESERVED_BYTES {
+        client.check_room(member.bytes())?;
     }
     client.with_group(join.who.group, |group, now| {
         group.join(join.who, join.protocol_type, member, now)
@@ -237,9 +245,13 @@ pub(super) async fn sync(
         if assignments.clone().any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX) {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
+        client.check_room(
+            assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES)).sum(),
+        )?;
         let sync = |group: &mut Group, now_ms| group.sync(who, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(who.group, sync).await?;
-        if assignments.len() > 0 {
+        // A static member has a new id after a restart, although the leader sends no assignments.
+        if assignments.len() > 0 || who.instance.is_some() {
             client.save_members(who.group, &saved).await;
         }
         Ok(assignment)

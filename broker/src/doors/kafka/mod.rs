@@ -1,7 +1,7 @@
 //! The protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged fields.
 //!
 //! ```text
-//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `unpack`)
+//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `unpack`, `firsts`)
 //!                                  ├─ fetch      records of a topic or a pattern, and their offsets
 //!                                  ├─ topics     metadata, created and deleted topics
 //!                                  ├─ groups     the coordinator (`coordinator`, `group`)
@@ -17,6 +17,7 @@ mod connection;
 mod coordinator;
 mod door;
 mod fetch;
+mod firsts;
 mod group;
 mod groups;
 mod login;

@@ -4,8 +4,8 @@
 //! client can have several requests on their way. A batch is checked completely before any of its records is added.
 //!
 //! Kafka numbers the records of an idempotent producer for each topic and partition. Each such pair is therefore a
-//! producer of its own in the store, which refuses gaps in its sequence numbers. A partition that has forgotten
-//! producers lets an unknown one begin anywhere. The connection then holds back later batches until the first is stored.
+//! producer of its own in the store, which refuses gaps in its sequence numbers. `firsts` handles the producers
+//! that a partition may have forgotten.
 
 use std::collections::HashMap;
 
@@ -14,6 +14,7 @@ use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::{Once, Record};
 use aklight_store::{GAPLESS, Outcome, Placed, Ticket, Writer};
 use md5::{Digest as _, Md5};
+use tokio::task::consume_budget;
 
 use super::batch::{Batch, Producer};
 use super::code::{
@@ -34,9 +35,6 @@ const STORED_BYTES_MAX: usize = 24 << 20;
 const RECORD_COST: usize = 24;
 const BATCH_COST: usize = 400;
 
-/// The number of producers whose first batch a connection may be waiting for.
-const FIRSTS_MAX: usize = 16_384;
-
 /// Kafka's sequence numbers begin again at 0 after this many records.
 const LAP: u64 = 1 << 31;
 
@@ -55,6 +53,8 @@ type Admission = Result<Added, Refusal>;
 pub(super) struct Produced {
     /// About how many bytes the records take without compression.
     pub(super) bytes: usize,
+    /// When the request arrived, in Unix milliseconds. A client that seeks to this time finds the records.
+    received_ms: i64,
     tickets: Vec<Ticket>,
     topics: Vec<(String, Vec<(i32, Admission)>)>,
 }
@@ -72,6 +72,7 @@ pub(super) async fn begin(
     (is_transactional, acks): (bool, i16),
     asked: Topics<'_, (i32, &[u8])>,
 ) -> Produced {
+    let received_ms = client.now_ms();
     let allowed = match acks {
         _ if is_transactional => Err(Refusal::of_transaction()),
         -1..=1 => client.access.allow_states().await.map_err(Refusal::from),
@@ -93,9 +94,11 @@ pub(super) async fn begin(
             }
         };
         topics.push((name.to_owned(), partitions.map(add).collect()));
+        consume_budget().await;
     }
     Produced {
         bytes: STORED_BYTES_MAX - adding.room,
+        received_ms,
         tickets: adding.writer.hand_in().await,
         topics,
     }
@@ -126,7 +129,7 @@ impl Adding<'_> {
             cost += RECORD_COST + entry.extras.get().size();
             Ok(())
         });
-        self.room = room.saturating_sub(cost);
+        self.room = room.saturating_sub(cost.max(batch.effort));
         checked.and_then(|()| if cost <= room { Ok(()) } else { Err(too_much()) })?;
         let mut once = batch
             .producer
@@ -160,16 +163,10 @@ impl Adding<'_> {
         let access = &self.client.access;
         let id = access.own_producer(format_args!("k.{:x}.{}.{hash:x}{GAPLESS}", of.id, of.epoch));
         let highest = access.highest_sequence(&id, partition);
-        if highest.is_none() {
-            let mut firsts = self.client.firsts.lock();
-            if firsts.len() >= FIRSTS_MAX {
-                firsts.clear();
-            }
-            let first = firsts.entry((id.clone(), partition)).or_insert(of.sequence);
-            if of.sequence > *first {
-                return Err(again("an earlier batch of this producer is not stored yet"));
-            }
-            *first = of.sequence;
+        if highest.is_none()
+            && !self.client.firsts.lock().admits((id.clone(), partition), of.sequence)
+        {
+            return Err(again("an earlier batch of this producer may not be stored yet"));
         }
         Ok((id, unwrapped(of.sequence, highest.unwrap_or_default())))
     }
@@ -209,7 +206,7 @@ impl Produced {
                 let offset = outcome.await;
                 let (code, text) = code::split(&offset);
                 out.i32(index).i16(code).i64(*offset.as_ref().unwrap_or(&-1));
-                out.since(2).i64(if offset.is_ok() { client.now_ms() } else { -1 });
+                out.since(2).i64(if offset.is_ok() { self.received_ms } else { -1 });
                 out.since(5).i64(-1).since(8).count(0).since(8).nullable_string(text);
                 refused = refused.or(offset.err());
             }

@@ -44,6 +44,16 @@ pub(super) fn unpack(
     }
 }
 
+/// Returns the work of starting a decoder, as the number of bytes of records that cause about as much work. The decoder
+/// of lz4 clears a buffer of the block size that the frame declares, up to 4 MiB, even for one byte of records.
+pub(super) fn effort(codec: i16, packed: &[u8]) -> usize {
+    match (codec, packed.get(5)) {
+        // Bits 4 to 6 of this byte encode the block size ("LZ4 Frame Format Description", BD byte).
+        (3, Some(descriptor)) => (256 << (2 * (descriptor >> 4 & 7))) / 64,
+        _ => 0,
+    }
+}
+
 /// Returns the refusal of a request with too many records.
 pub(super) fn too_much() -> Refusal {
     Refusal::new(

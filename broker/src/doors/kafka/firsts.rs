@@ -1,0 +1,44 @@
+//! Decides with which batch an idempotent producer may begin in a partition that does not know it.
+//!
+//! A partition remembers a limited number of producers. When it has reached that limit, an unknown producer may be a
+//! forgotten one, so the partition accepts any sequence number from it. But the batch may also have overtaken an earlier
+//! one, for example after a change of the leader. Such a batch is therefore refused once. A client then sends its oldest
+//! unacknowledged batch again, and only that one is accepted.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use aklight_common::PartitionId;
+use tokio::time::Instant;
+
+/// The maximum number of producers that a connection remembers.
+const PRODUCERS_MAX: usize = 16_384;
+
+/// How long a batch holds back later ones without being sent again. Another broker may have stored it meanwhile.
+const HOLD: Duration = Duration::from_secs(60);
+
+/// The id of a producer in the store, and a partition.
+type Key = (String, PartitionId);
+
+/// The lowest sequence number that a connection has seen of each unknown producer, and when it has seen it.
+#[derive(Default)]
+pub(super) struct Firsts(HashMap<Key, (i32, Instant)>);
+
+impl Firsts {
+    /// Returns whether the producer may begin with this sequence number.
+    pub(super) fn admits(&mut self, key: Key, sequence: i32) -> bool {
+        let lowest = self.0.get(&key).filter(|(_, seen)| seen.elapsed() < HOLD).map(|it| it.0);
+        if lowest.is_none_or(|lowest| sequence <= lowest) {
+            if lowest.is_none() && self.0.len() >= PRODUCERS_MAX {
+                self.0.clear();
+            }
+            self.0.insert(key, (sequence, Instant::now()));
+        }
+        sequence == 0 || lowest == Some(sequence)
+    }
+
+    /// Forgets a producer, because the partition has stored one of its batches.
+    pub(super) fn remove(&mut self, key: &Key) {
+        self.0.remove(key);
+    }
+}
