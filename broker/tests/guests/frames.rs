@@ -74,6 +74,7 @@ fn mqtt_frame(dice: &mut SmallRng) -> Vec<u8> {
             id: "a",
             properties: &[0x21, 0, 1],
             will: Some("w"),
+            of_will: &[],
             key: Some("k"),
         }),
         1 => mqtt::publish(dice.random_range(0..16), filter, "payload"),

@@ -32,6 +32,7 @@ pub struct Hello<'a> {
     pub id: &'a str,
     pub properties: &'a [u8],
     pub will: Option<&'a str>,
+    pub of_will: &'a [u8],
     pub key: Option<&'a str>,
 }
 
@@ -45,9 +46,13 @@ pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     [frame, body].concat()
 }
 
-pub fn connect(Hello { id, properties, will, key }: Hello<'_>) -> Vec<u8> {
+pub fn connect(Hello { id, properties, will, of_will, key }: Hello<'_>) -> Vec<u8> {
     let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
-    let will = will.map(|topic| [vec![0], text(topic), text("gone")].concat()).unwrap_or_default();
+    let will = will
+        .map(|topic| {
+            [vec![of_will.len() as u8], of_will.to_vec(), text(topic), text("gone")].concat()
+        })
+        .unwrap_or_default();
     let head = [5, flags, 0, 0, properties.len() as u8];
     frame(
         CONNECT,
@@ -68,11 +73,45 @@ fn ack(kind: u8, id: u16) -> Vec<u8> {
     frame(kind, &[&id.to_be_bytes()])
 }
 
+impl Site {
+    fn root(&self) -> String {
+        let secrets = Secrets::read(&self.folder.path().join("cluster.secret"));
+        secrets.expect("read").expect("there").key(ROOT, 0)
+    }
+
+    fn http(&self, method: &str, path: &str, body: &str) -> String {
+        let root = self.root();
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
+        );
+        let (status, answer) = try_http(self.broker.http, &head, body).expect("served");
+        assert!(status < 300, "{answer}");
+        answer
+    }
+
+    fn key(&self, account: &str) -> String {
+        let made = self.http("POST", "/auth/keys", account);
+        let json: serde_json::Value = serde_json::from_str(&made).expect(&made);
+        json["key"].as_str().expect(&made).to_owned()
+    }
+}
+
 impl Mqtt {
+    fn open(address: SocketAddr) -> Self {
+        let socket = TcpStream::connect(address).expect("the door is open");
+        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        Self(socket)
+    }
+
+    /// Disconnects, and waits until the broker has saved the session.
+    fn leave(mut self) {
+        self.send(&[DISCONNECT, 0]);
+        self.0.read_to_end(&mut Vec::new()).expect("closed");
+    }
+
     /// Connects. Also returns the flag Session Present and the reason code.
     fn try_connect(address: SocketAddr, hello: Hello<'_>) -> (Self, [u8; 2]) {
-        let mut this = Self(TcpStream::connect(address).expect("the door is open"));
-        this.0.set_read_timeout(Some(PATIENCE)).expect("set");
+        let mut this = Self::open(address);
         let answer = this.ask(&connect(hello));
         assert_eq!(answer[0], CONNACK);
         let at = 2 + usize::from(answer[1] >> 7);
@@ -251,21 +290,8 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
 #[test]
 fn rights_limit_a_client_and_accounts_have_their_own_client_ids() {
     let site = Site::start(&["--closed"]);
-    let secrets =
-        Secrets::read(&site.folder.path().join("cluster.secret")).expect("read").expect("there");
-    let root = secrets.key(ROOT, 0);
-    let http = |method: &str, path: &str, body: &str| {
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
-        );
-        try_http(site.broker.http, &head, body).expect("served").1
-    };
-    let made =
-        http("POST", "/auth/keys", r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
-    let key = serde_json::from_str::<serde_json::Value>(&made).expect(&made)["key"]
-        .as_str()
-        .expect(&made)
-        .to_owned();
+    let root = site.root();
+    let key = site.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
     let lamp = Hello { id: "same", key: Some(&key), ..Hello::default() };
     for (hello, reason) in [
         (Hello::default(), 0x87),
@@ -283,7 +309,108 @@ fn rights_limit_a_client_and_accounts_have_their_own_client_ids() {
     admin.publish(0, "hidden", "2");
     admin.publish(0, "shown/a", "3");
     assert_eq!(limited.take(), "shown/a=3");
-    http("DELETE", "/auth/keys/lamp", "");
+    site.http("DELETE", "/auth/keys/lamp", "");
     assert_eq!(limited.next()[0], DISCONNECT);
     assert_eq!(admin.message().0, "own/will=gone");
+}
+
+#[test]
+fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
+    let site = Site::start(&[]);
+    let hello = Hello { will: Some("$queue/mine"), ..Hello::default() };
+    let forged = [vec![0x26], text("$from"), text("payroll")].concat();
+    assert_eq!(Mqtt::try_connect(site.mqtt, hello).1[1], 0);
+    assert_ne!(Mqtt::try_connect(site.mqtt, Hello { of_will: &forged, ..hello }).1[1], 0);
+}
+
+#[test]
+fn a_session_continues_without_the_right_for_its_shared_subscription() {
+    let site = Site::start(&["--closed"]);
+    let key = site.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
+    let hello = Hello { id: "c", properties: LASTING, key: Some(&key), ..Hello::default() };
+    let mut client = Mqtt::connect(site.mqtt, hello);
+    assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
+    client.leave();
+    site.http("PATCH", "/auth/keys/lamp", r#"{"rights": ["read b", "write b"]}"#);
+    let mut client = Mqtt::connect(site.mqtt, hello);
+    client.publish(0, "b", "1");
+    assert_eq!(client.take(), "b=1");
+}
+
+#[test]
+fn a_client_that_waits_for_its_rate_limit_is_answered_and_can_be_replaced() {
+    let site = Site::start(&["--closed"]);
+    let key =
+        site.key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
+    let hello = Hello { id: "c", key: Some(&key), ..Hello::default() };
+    let mut client = Mqtt::connect(site.mqtt, hello);
+    // The long message makes the broker read thousands of the short ones at once.
+    client.send(
+        &[publish(QOS_1, "a", &"x".repeat(30_000)), publish(QOS_1, "a", "").repeat(3000)].concat(),
+    );
+    (0..10).for_each(|_| assert_eq!(client.next(), ack(PUBACK, 1)));
+    Mqtt::connect(site.mqtt, hello);
+}
+
+#[test]
+fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
+    let site = Site::start(&[]);
+    let mut bridge = Mqtt::open(site.mqtt);
+    assert_eq!(
+        bridge.ask(&frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")])),
+        [CONNACK, 2, 0, 0]
+    );
+    bridge.ask(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
+    assert_eq!(bridge.ask(&frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"])), ack(PUBACK, 1));
+    Mqtt::connect(site.mqtt, Hello::default()).publish(RETAIN, "t", "other");
+    assert_eq!(bridge.next(), frame(PUBLISH | RETAIN, &[&text("t"), b"other"]));
+}
+
+#[test]
+fn a_retained_message_does_not_overtake_a_backlog() {
+    let site = Site::start(&[]);
+    let mut reader =
+        Mqtt::connect(site.mqtt, Hello { properties: ONE_IN_FLIGHT, ..Hello::default() });
+    reader.subscribe("t", 1);
+    let mut writer = Mqtt::connect(site.mqtt, Hello::default());
+    ["1", "2", "3"].iter().for_each(|payload| writer.publish(RETAIN, "t", payload));
+    let (_, id) = reader.message();
+    reader.subscribe("t", 1);
+    reader.send(&ack(PUBACK, id));
+    assert_eq!([reader.take(), reader.take()], ["t=2", "t=3"]);
+}
+
+#[test]
+fn a_session_continues_between_the_two_copies_of_a_record() {
+    let site = Site::start(&[]);
+    let hello =
+        Hello { id: "c", properties: &[LASTING, ONE_IN_FLIGHT].concat(), ..Hello::default() };
+    let mut reader = Mqtt::connect(site.mqtt, hello);
+    assert_eq!([reader.subscribe("t", 1), reader.subscribe("$last/t", 1)], [1, 1]);
+    Mqtt::connect(site.mqtt, Hello::default()).publish(0, "t", "1");
+    assert_eq!(reader.message().0, "t=1");
+    reader.leave();
+    let mut reader = Mqtt::connect(site.mqtt, hello);
+    assert_eq!([reader.take(), reader.take()], ["t=1", "$last/t=1"]);
+}
+
+#[test]
+fn more_retained_messages_than_one_list_holds_arrive_once() {
+    let site = Site::start(&["--partitions=1"]);
+    let mut client = Mqtt::connect(site.mqtt, Hello::default());
+    client.send(&(0..9000).flat_map(|n| publish(RETAIN, &n.to_string(), "x")).collect::<Vec<_>>());
+    client.subscribe("#", 0);
+    (0..9000).for_each(|n| assert_eq!(client.take(), format!("{n}=x")));
+    assert_eq!(client.ask(&[PINGREQ, 0]), [PINGRESP, 0]);
+}
+
+#[test]
+fn an_answer_does_not_wait_behind_megabytes_of_a_backlog() {
+    let site = Site::start(&[]);
+    let [mut reader, mut writer] = [(); 2].map(|()| Mqtt::connect(site.mqtt, Hello::default()));
+    socket2::SockRef::from(&reader.0).set_recv_buffer_size(64 << 10).expect("set");
+    reader.subscribe("t", 0);
+    (0..200).for_each(|_| writer.publish(0, "t", &"x".repeat(20_000)));
+    reader.send(&[PINGREQ, 0]);
+    assert!((0..50).any(|_| reader.next() == [PINGRESP, 0]));
 }

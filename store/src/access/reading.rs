@@ -33,6 +33,12 @@ impl Access {
         Ok(self.caller.check(format_args!("read {first}"), format_args!("read {first}"), allows)?)
     }
 
+    /// Whether the caller may read a topic that matches the pattern. A refusal is not written to the audit log.
+    #[must_use]
+    pub fn may_read_any(&self, pattern: &Pattern) -> bool {
+        self.caller.rights().is_ok_and(|rights| !rights.readable(pattern).is_empty())
+    }
+
     /// Returns patterns for the topics that match one of `patterns` and that the caller may read.
     fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
         let rights = self.check_reading(patterns)?;

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use aklight_auth::{Permission, Rights};
 use aklight_common::Pattern;
+use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Record;
+use aklight_queue::Options;
 use tokio::sync::watch;
 
 use super::Access;
@@ -123,9 +125,12 @@ impl Access {
     /// even if the connection ends because its key was deleted.
     ///
     /// # Errors
-    /// When the caller may not write to the topic.
+    /// When the caller may not write to the topic, or a message for a queue has a header that clients may not set.
     pub fn will(&self, record: &Record<'_>, delay_ms: u64) -> Result<Will, StoreError> {
         self.check_writing(record.topic)?;
+        if record.topic.starts_with(TOPIC_PREFIX) {
+            Options::check(record.extras).map_err(|error| StoreError::Invalid(error.0))?;
+        }
         Ok(Will::new(record, delay_ms))
     }
 
@@ -166,7 +171,10 @@ impl Saved {
         let (replaces, wanted) = (version(old), version(state.as_deref()));
         self.access.allow_states().await?;
         let change = StateChange { key: self.key.to_string(), replaces, state };
-        self.access.store.sessions.write(&MetaCommand::States(vec![change])).await?;
+        let sessions = &self.access.store.sessions;
+        if sessions.metadata().states(|table| table.keeps_reserve_of_account(&change)) {
+            sessions.write(&MetaCommand::States(vec![change])).await?;
+        }
         match version(self.get().as_deref()) {
             now if now == wanted => Ok(true),
             now if now == replaces => Err(StoreError::Busy(format!(

@@ -155,9 +155,7 @@ impl StateTable {
             return;
         }
         if let Some(new) = &change.state {
-            let more = new.bytes.saturating_sub(old.as_ref().map_or(0, |old| old.bytes));
-            let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_BYTES;
-            let reserve = if may_use_reserve { 0 } else { RESERVE_BYTES };
+            let (more, reserve) = growth(old.as_deref(), new);
             if more > self.room(&new.account, reserve) {
                 return;
             }
@@ -176,11 +174,31 @@ impl StateTable {
         }
     }
 
-    fn room(&self, account: &str, reserve: u64) -> u64 {
-        let own = self.bytes.get(account).filter(|_| !account.is_empty());
-        let of_account = own.map_or(u64::MAX, |own| ACCOUNT_BYTES_MAX.saturating_sub(*own));
-        (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum()).min(of_account)
+    /// Whether a change leaves the reserve free within its account's share. This is checked before a change is written,
+    /// because `apply` must decide as the brokers of the previous release do.
+    pub fn keeps_reserve_of_account(&self, change: &StateChange) -> bool {
+        change.state.as_ref().is_none_or(|new| {
+            let (more, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
+            more <= self.room_of_account(&new.account).saturating_sub(reserve)
+        })
     }
+
+    fn room(&self, account: &str, reserve: u64) -> u64 {
+        let of_all = (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum());
+        of_all.min(self.room_of_account(account))
+    }
+
+    fn room_of_account(&self, account: &str) -> u64 {
+        let own = self.bytes.get(account).filter(|_| !account.is_empty());
+        own.map_or(u64::MAX, |own| ACCOUNT_BYTES_MAX.saturating_sub(*own))
+    }
+}
+
+/// Returns by how many bytes a state grows, and how many bytes it must leave free.
+fn growth(old: Option<&ClientState>, new: &ClientState) -> (u64, u64) {
+    let more = new.bytes.saturating_sub(old.map_or(0, |old| old.bytes));
+    let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_BYTES;
+    (more, if may_use_reserve { 0 } else { RESERVE_BYTES })
 }
 
 /// Wakes the connections of this broker that wait for the change of a state.
@@ -242,6 +260,22 @@ mod tests {
             table.apply(&StateChange { key: key.into(), replaces: 0, state: Some(state.into()) });
         }
         assert!(table.get("lasting").is_none() && table.get("passing").is_some());
+    }
+
+    #[test]
+    fn the_share_of_an_account_has_a_reserve_too() {
+        let mut table = StateTable::default();
+        put(&mut table, "a", (0, 1), "fleet", ACCOUNT_BYTES_MAX - RESERVE_BYTES);
+        let allowed = [1, 0].map(|keep_ms| {
+            let state =
+                ClientState { account: "fleet".into(), keep_ms, bytes: 1, ..Default::default() };
+            table.keeps_reserve_of_account(&StateChange {
+                key: "b".into(),
+                replaces: 0,
+                state: Some(state.into()),
+            })
+        });
+        assert_eq!(allowed, [false, true]);
     }
 
     #[test]

@@ -33,6 +33,10 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long a connection must be silent before TCP checks whether the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
+/// The kernel takes no more output while it has this many unsent bytes. By default it takes megabytes, and accepts more
+/// only when a third of them is sent. A client that reads slowly would then look like one that does not read at all.
+const UNSENT_BYTES_MAX: u32 = 32 << 10;
+
 /// The minimum time between two warnings about clients. A client may repeat its mistake many times a second.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
@@ -125,6 +129,7 @@ impl Serving {
         socket.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
         SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+        SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         let (gate, stopping) = (self.store.gate(), self.store.stopping());
         let silence_max = if gate.is_open() { Duration::MAX } else { LOGIN_WAIT };
         let accepted = self.acceptor.accept(socket, &place, stopping, silence_max).await?;

@@ -22,14 +22,15 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::delivery::Deliverer;
 use super::door::MqttDoor;
+use super::end::{End, end_of_input};
 use super::held::Held;
 use super::inbox::{Inbox, Publisher};
 use super::names::{Kind, filter_of};
 use super::opening::{self, Opened, PACKET_BYTES_MAX};
 use super::packet::{self, Filters, PINGRESP, PUBREL, Packet, SUBACK, UNSUBACK};
 use super::reason::{
-    KEEP_ALIVE_TIMEOUT, MALFORMED_PACKET, NO_SUBSCRIPTION_EXISTED, PACKET_TOO_LARGE,
-    QUOTA_EXCEEDED, Reason, SERVER_BUSY, SERVER_SHUTTING_DOWN, SUCCESS,
+    KEEP_ALIVE_TIMEOUT, NO_SUBSCRIPTION_EXISTED, QUOTA_EXCEEDED, Reason, SERVER_BUSY,
+    SERVER_SHUTTING_DOWN, SUCCESS,
 };
 use super::reply::Peer;
 use super::session::{Delivery, Owed, Session, Source, Subscription};
@@ -42,6 +43,9 @@ const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// How often a changed session is saved, and the other members of its groups are checked.
 const TICK: Duration = Duration::from_secs(1);
 
+/// How long a turn takes further packets from an account with a rate limit. Their acknowledgements wait for its end.
+const PACED_TURN: Duration = Duration::from_millis(20);
+
 /// The number of reads with which an ending connection looks for the client's DISCONNECT.
 const LAST_READS: usize = 16;
 
@@ -51,30 +55,6 @@ const FAREWELL_REFUSED: Duration = Duration::from_secs(10);
 
 /// The maximum number of shared subscriptions of a client.
 const SHARED_MAX: usize = 64;
-
-/// Why a connection ends.
-enum End {
-    /// The client has sent DISCONNECT with this reason code.
-    Left(u8),
-    /// The network has failed, or the client has left without a word.
-    Broken(io::Error),
-    /// The broker ends the connection, and the client has done nothing wrong.
-    Ended(Reason),
-    /// The broker has refused a packet.
-    Refused(Reason),
-}
-
-impl From<Reason> for End {
-    fn from(reason: Reason) -> Self {
-        Self::Refused(reason)
-    }
-}
-
-impl From<StoreError> for End {
-    fn from(error: StoreError) -> Self {
-        Self::Refused(error.into())
-    }
-}
 
 struct Connection {
     door: Arc<MqttDoor>,
@@ -223,17 +203,33 @@ impl Connection {
     /// Takes a packet and those that have arrived with it, and stores their messages.
     async fn take(&mut self, first: Frame) -> Result<(), End> {
         let (mut next, mut taken, mut has_ends) = (Some(first), Ok(()), false);
-        let (mut packets, mut bytes) = (0, 0);
+        let until = self.access.caller().is_paced().then(|| Instant::now() + PACED_TURN);
+        let mut bytes = 0;
         while let Some(frame) = next {
-            (packets, bytes) = (packets + 1, bytes + frame.bytes.len() as u64);
-            taken = self.take_one(&frame.bytes, &mut has_ends).await;
-            next = taken.is_ok().then(|| self.input.buffered()).flatten();
+            bytes += frame.bytes.len() as u64;
+            if until.is_some() {
+                taken = self.pace(frame.bytes.len()).await;
+            }
+            if taken.is_ok() {
+                taken = self.take_one(&frame.bytes, &mut has_ends).await;
+            }
+            let goes_on = taken.is_ok() && until.is_none_or(|until| Instant::now() < until);
+            next = goes_on.then(|| self.input.buffered()).flatten();
         }
         self.door.common.store.stats().bytes_received.inc_by(bytes);
-        self.access.caller().pace(packets, bytes).await;
         self.note_finished();
         let stored = self.store().await;
         taken.and(stored.map_err(End::from))
+    }
+
+    /// Waits until the limits of the account allow a packet. Fails if another connection takes over the session.
+    async fn pace(&mut self, bytes: usize) -> Result<(), End> {
+        let replaced = self.held.seat.replaced();
+        tokio::select! {
+            biased;
+            () = self.access.caller().pace(1, bytes as u64) => Ok(()),
+            () = replaced.cancelled() => Err(Reason::taken_over().into()),
+        }
     }
 
     /// `has_ends` says whether this broker has caught up with the log since the packet arrived.
@@ -328,6 +324,9 @@ impl Connection {
             subscription.options -= subscription.qos() / 2;
             self.groups.extend(is_new.then(|| Membership::new(&self.access, filter, pattern)));
         } else {
+            if self.peer.is_bridge {
+                subscription.options |= Subscription::OF_BRIDGE;
+            }
             if subscription.wants_retained(is_new) {
                 subscription.owed = Some(Owed { from: (0, 0), ends });
                 self.deliverer.owe(filter);
@@ -460,17 +459,5 @@ impl Connection {
             End::Broken(error) => Err(error),
             End::Refused(reason) => Err(io::Error::new(io::ErrorKind::InvalidData, reason)),
         }
-    }
-}
-
-fn end_of_input(error: io::Error) -> End {
-    match error.kind() {
-        io::ErrorKind::FileTooLarge => {
-            End::Refused(Reason::new(PACKET_TOO_LARGE, error.to_string()))
-        }
-        io::ErrorKind::InvalidData => {
-            End::Refused(Reason::new(MALFORMED_PACKET, error.to_string()))
-        }
-        _ => End::Broken(error),
     }
 }

@@ -18,7 +18,7 @@ use super::packet::{PUBREC, PUBREL};
 use super::properties::{SUBSCRIPTION_ID, Value, put_property, text_of};
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
 use super::reply::{Outgoing, Peer};
-use super::session::{Delivery, Position, Retain, Sent, Session, Source, in_log};
+use super::session::{Delivery, Owed, Position, Retain, Sent, Session, Source, in_log};
 use super::subscriptions::{AHEAD_BYTES, Loaded, Subscriptions};
 
 /// No message is added to a client's output once it has this many bytes.
@@ -26,6 +26,9 @@ const OUTPUT_BYTES: usize = 64 << 10;
 
 /// The number of records that are read by position at once.
 const READ_RECORDS: usize = 128;
+
+/// The maximum number of retained or newest records that are listed at once. Such a list takes less than 1 MB.
+const LISTED_MAX: usize = 8192;
 
 /// Why a record is read by its position.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,6 +49,8 @@ pub(super) struct Deliverer {
     /// The filter whose records are in `listed`, and the first offset of each partition when they were listed.
     listing: Option<(String, Vec<Offset>)>,
     listed: VecDeque<(Turn, Delivery)>,
+    /// The first record of that filter that had no room in `listed`.
+    unlisted: Option<Position>,
     assigned: VecDeque<(Turn, Delivery)>,
     loaded: VecDeque<(Turn, Loaded)>,
     /// The messages of shared subscriptions that the client is done with, each with its filter.
@@ -144,7 +149,7 @@ impl Deliverer {
         let is_behind =
             self.is_behind() || self.loaded.front().is_some_and(|(turn, _)| *turn != Turn::New);
         if !is_behind {
-            self.subscriptions.read(access, session.name)?;
+            self.subscriptions.read(access, session)?;
         }
         let (mut flying, mut count, now_us) = (in_flight(session), 0, access.now_us());
         while out.len() < OUTPUT_BYTES && flying < peer.window {
@@ -168,7 +173,11 @@ impl Deliverer {
             return;
         }
         if let Some((done, _)) = self.listing.take().filter(|(done, _)| !self.owed.contains(done)) {
-            session.subscriptions.entry(done).and_modify(|done| done.owed = None);
+            self.owed.extend(self.unlisted.map(|_| done.clone()));
+            session.subscriptions.entry(done).and_modify(|done| {
+                done.owed =
+                    done.owed.take().zip(self.unlisted).map(|(owed, from)| Owed { from, ..owed });
+            });
             self.listed = VecDeque::new();
         }
         // One pattern is searched in a call, because a search may visit every topic.
@@ -192,8 +201,19 @@ impl Deliverer {
         } else {
             (access.retained(&pattern, &ends), Source::Plain)
         };
-        positions.retain(|(partition, first, _)| (*partition, *first) >= in_log(owed.from));
+        // A record in the session's backlog is sent from there. Otherwise it would overtake older records of its topic.
+        let is_in_backlog = |nth: usize, offset: u64| {
+            !subscription.is_no_local()
+                && offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
+        };
+        positions.retain(|&(partition, first, now)| {
+            (partition, first) >= in_log(owed.from)
+                && !(first == now && is_in_backlog(partition.0 as usize, first.0))
+        });
         positions.sort_unstable();
+        self.unlisted =
+            positions.get(LISTED_MAX).map(|(partition, first, _)| (partition.0, first.0));
+        positions.truncate(LISTED_MAX);
         let delivery = |(partition, first, offset): (PartitionId, Offset, Offset)| {
             let delivery =
                 Delivery::new((partition.0, offset.0), source.clone()).serve(subscription);

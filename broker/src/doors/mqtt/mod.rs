@@ -14,6 +14,7 @@
 mod connection;
 mod delivery;
 mod door;
+mod end;
 mod headers;
 mod held;
 mod inbox;

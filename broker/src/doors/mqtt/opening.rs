@@ -63,7 +63,7 @@ pub(super) async fn open(
     let not_mqtt =
         || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
     let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
-    let peer = Peer::new(is_v5, connect.as_ref().map(|it| it.properties).unwrap_or_default());
+    let peer = Peer::new(is_v5, connect.as_ref().ok());
     let opened = async { accept(door, from, &peer, connect?, &mut output.bytes).await };
     match opened.await {
         Ok(opened) => Ok((peer, opened)),

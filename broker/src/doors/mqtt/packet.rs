@@ -53,6 +53,8 @@ pub struct Message<'a> {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Connect<'a> {
+    /// Whether the client is another broker, which must not get its own messages back.
+    pub is_bridge: bool,
     pub clean_start: bool,
     pub keep_alive: u16,
     pub properties: Properties<'a>,
@@ -185,9 +187,11 @@ impl<'a> Body<'a> {
 pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>)> {
     let (CONNECT, mut body) = Body::of(frame, false).ok()? else { return None };
     let (name, level) = (body.r.string()?, body.r.byte()?);
+    // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
+    let (is_bridge, level) = (level & 0x80 != 0, level & 0x7f);
     body.is_v5 = level >= 5;
     let connect = match (name, level) {
-        ("MQTT", 4 | 5) | ("MQIsdp", 3) => connect(&mut body),
+        ("MQTT", 4 | 5) | ("MQIsdp", 3) => connect(&mut body, is_bridge),
         ("MQTT" | "MQIsdp", _) => {
             Err(Reason::new(UNSUPPORTED_PROTOCOL_VERSION, "use MQTT 3.1, 3.1.1 or 5"))
         }
@@ -196,7 +200,7 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>
     Some((body.is_v5, connect))
 }
 
-fn connect<'a>(body: &mut Body<'a>) -> Result<Connect<'a>, Reason> {
+fn connect<'a>(body: &mut Body<'a>, is_bridge: bool) -> Result<Connect<'a>, Reason> {
     let (flags, keep_alive) = (body.read(Reader::byte)?, body.read(Reader::u16)?);
     let has = |bit: u8| flags & 1 << bit != 0;
     let (qos, retain) = (flags >> 3 & 3, has(5));
@@ -214,6 +218,7 @@ fn connect<'a>(body: &mut Body<'a>) -> Result<Connect<'a>, Reason> {
     let user = has(7).then(|| body.read(Reader::string)).transpose()?;
     let password = has(6).then(|| body.read(Reader::binary)).transpose()?;
     body.end(Connect {
+        is_bridge,
         clean_start: has(1),
         keep_alive,
         properties,

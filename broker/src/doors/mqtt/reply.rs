@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use super::packet::{CONNACK, DISCONNECT, PUBLISH, SUBACK};
+use super::packet::{CONNACK, Connect, DISCONNECT, PUBLISH, SUBACK};
 use super::properties::{
-    MAXIMUM_PACKET_SIZE, Properties, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM, TOPIC_ALIAS,
+    MAXIMUM_PACKET_SIZE, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM, TOPIC_ALIAS,
     TOPIC_ALIAS_MAXIMUM, Value, put_binary, put_property, put_varint, text_of,
 };
 use super::reason::{
@@ -21,6 +21,7 @@ pub(super) const ALIASES_MAX: u32 = 64;
 /// What a client has said about itself.
 pub(super) struct Peer {
     pub(super) is_v5: bool,
+    pub(super) is_bridge: bool,
     /// The number of messages that may be in flight to the client.
     pub(super) window: usize,
     packet_bytes_max: usize,
@@ -41,9 +42,11 @@ pub(super) struct Outgoing<'a> {
 
 impl Peer {
     /// Reads the properties of CONNECT.
-    pub(super) fn new(is_v5: bool, said: Properties<'_>) -> Self {
+    pub(super) fn new(is_v5: bool, connect: Option<&Connect<'_>>) -> Self {
+        let said = connect.map(|it| it.properties).unwrap_or_default();
         Self {
             is_v5,
+            is_bridge: connect.is_some_and(|it| it.is_bridge),
             window: said
                 .number(RECEIVE_MAXIMUM)
                 .map_or(WINDOW_MAX, |max| WINDOW_MAX.min(max as usize)),

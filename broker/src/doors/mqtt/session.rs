@@ -24,6 +24,9 @@ pub(super) struct Session {
     /// For each partition, the first offset that was not sent or skipped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next: Vec<u64>,
+    /// The records at `next` that were sent under their own topic, but not yet under `$last/`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) half_sent: Vec<Position>,
     /// The messages that are in flight to the client, oldest first.
     #[serde(skip_serializing_if = "VecDeque::is_empty")]
     pub(super) sent: VecDeque<Sent>,
@@ -64,6 +67,9 @@ pub(super) struct Owed {
 }
 
 impl Subscription {
+    /// The options of a bridge: No Local and Retain As Published.
+    pub(super) const OF_BRIDGE: u8 = 4 | 8;
+
     pub(super) const fn qos(&self) -> u8 {
         self.options & 3
     }

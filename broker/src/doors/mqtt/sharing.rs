@@ -209,6 +209,10 @@ impl Membership {
 
     /// Assigns returned records, and then new ones, while members have room.
     async fn distribute(&mut self, access: &Access, group: &mut Group) -> Result<(), Reason> {
+        // If the account has lost the right to read, the group pauses. The client's other subscriptions continue.
+        if !access.may_read_any(&self.pattern) {
+            return Ok(());
+        }
         while let Some(position) = group.returned.front().copied() {
             if !group.assign(position) {
                 return Ok(());

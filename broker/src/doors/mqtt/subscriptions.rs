@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::headers::SENDER;
 use super::names::Kind;
-use super::session::{Delivery, Session, Source, Subscription};
+use super::session::{Delivery, Position, Session, Source, Subscription};
 
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
 const WATCHED_MAX: usize = 32;
@@ -117,11 +117,22 @@ impl Subscriptions {
 
     /// Notes in the session where it continues.
     pub(super) fn note_positions(&self, session: &mut Session, partitions: usize) {
-        let position = |nth: usize| match self.ahead.get(nth).and_then(VecDeque::front) {
+        session.next =
+            (0..partitions).filter(|_| !self.live.is_empty()).map(|nth| self.unsent(nth)).collect();
+        session.half_sent.retain(|(id, offset)| session.next.get(*id as usize) == Some(offset));
+        for Loaded { delivery, .. } in self.ahead.iter().filter_map(VecDeque::front) {
+            if delivery.source == Source::Last && !session.half_sent.contains(&delivery.at) {
+                session.half_sent.push(delivery.at);
+            }
+        }
+    }
+
+    /// Returns the first offset of a partition that was neither sent nor skipped.
+    pub(super) fn unsent(&self, partition: usize) -> u64 {
+        match self.ahead.get(partition).and_then(VecDeque::front) {
             Some(unsent) => unsent.delivery.at.1,
-            None => self.live.next(PartitionId(nth as u32)).0,
-        };
-        session.next = (0..partitions).filter(|_| !self.live.is_empty()).map(position).collect();
+            None => self.live.next(PartitionId(partition as u32)).0,
+        }
     }
 
     /// Whether there may be a record to deliver.
@@ -152,15 +163,16 @@ impl Subscriptions {
         oldest
     }
 
-    /// Reads ahead, if nothing is left of the last time. `name` is the name of the session.
-    pub(super) fn read(&mut self, access: &Access, name: u64) -> Result<(), StoreError> {
+    /// Reads ahead, if nothing is left of the last time.
+    pub(super) fn read(&mut self, access: &Access, session: &Session) -> Result<(), StoreError> {
         if !self.ahead.is_empty() || !std::mem::take(&mut self.has_more) || self.live.is_empty() {
             return Ok(());
         }
         let mut reading = Reading {
             trees: &self.trees,
             ahead: &mut self.ahead,
-            name,
+            name: session.name,
+            half_sent: &session.half_sent,
             bytes: (PartitionId(0), 0),
         };
         let take = &mut |due: &Due<'_>, batch: &Batch| reading.take(due, batch);
@@ -180,6 +192,7 @@ struct Reading<'a> {
     trees: &'a [PatternTree<Box<Subscription>>; 2],
     ahead: &'a mut Vec<VecDeque<Loaded>>,
     name: u64,
+    half_sent: &'a [Position],
     /// The partition that is being read, and the memory that its records take.
     bytes: (PartitionId, usize),
 }
@@ -207,6 +220,9 @@ impl Reading<'_> {
         let is_own =
             record.extras.header(SENDER).is_some_and(|it| it == self.name.to_string().as_bytes());
         for (tree, source) in self.trees.iter().zip([Source::Plain, Source::Last]) {
+            if source == Source::Plain && self.half_sent.contains(&(partition.0, offset)) {
+                continue;
+            }
             let mut delivery = None;
             tree.matches(record.topic, &mut 0, &mut |subscription| {
                 if subscription.start[nth] <= offset && !(is_own && subscription.is_no_local()) {
