@@ -312,3 +312,58 @@ fn alerts_are_rules_and_series() {
     let shown = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
     assert_eq!(shown, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
 }
+
+#[test]
+fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = BrokerProcess::start(folder.path());
+    let mut nc = broker.connect();
+    for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
+        let labels = json!({"job": job, "n": value.to_string()});
+        let payload = json!({"ts": ms, "value": value, "metric": "m", "unit": "s".repeat(unit), "labels": labels});
+        produce(&mut nc, &format!("metrics/series/shop/-/m/{value}"), &payload);
+    }
+    assert_eq!(at(broker.http, "m", ms), [1.0]);
+    for (name, objects) in [("small", 1), ("large", 10_000)] {
+        let info = json!({"ts": ms, "image": "nginx", "more": vec![json!({"": 0}); objects]});
+        produce(&mut nc, &format!("info/docker/nas/{name}"), &info);
+        produce(
+            &mut nc,
+            &format!("metrics/docker/nas/{name}/cpu"),
+            &json!({"ts": ms, "value": 50}),
+        );
+    }
+    assert_eq!(at(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
+}
+
+#[test]
+fn a_young_series_has_an_increase_over_a_long_range() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
+    export(broker.http, &orders("shop", 2, &points.collect::<Vec<_>>()));
+    assert_eq!(at(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
+}
+
+#[test]
+fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat() {
+    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let broker = BrokerProcess::start(folder.path());
+    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
+    let answer =
+        export(broker.http, &orders("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]));
+    assert_eq!(answer["partialSuccess"]["rejectedDataPoints"], 1);
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
+}
+
+#[test]
+fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let mut without_value = point(ms, 0, "a");
+    without_value["flags"] = 1.into();
+    for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {
+        export(broker.http, &orders("shop", 1, &[point]));
+    }
+    assert_eq!(at(broker.http, "orders_total", ms + 2 * MINUTE_MS), [101.0]);
+}

@@ -105,6 +105,20 @@ pub struct Description {
     pub labels: BTreeMap<String, String>,
 }
 
+impl Description {
+    /// Reads a payload. Returns `None` if it is far too long, or names another job, instance or metric than its topic.
+    /// Rights apply to topics, so such a payload could forge the series of another client.
+    #[must_use]
+    pub fn of(topic: &str, payload: &[u8]) -> Option<Self> {
+        let payload = Some(payload).filter(|it| it.len() <= 2 * DESCRIPTION_BYTES_MAX)?;
+        let this: Self = serde_json::from_slice(payload).ok()?;
+        let label = |name| this.labels.get(name).map_or("", String::as_str);
+        topic
+            .starts_with(&levels([label("job"), label("instance"), &this.metric].map(Some)))
+            .then_some(this)
+    }
+}
+
 impl Series {
     /// Describes a series. The labels may be in any order. Of two with the same name, the later one counts. A label
     /// with an empty value is left out.

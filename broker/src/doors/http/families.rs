@@ -221,6 +221,23 @@ pub(super) fn labels(
     }
 }
 
+/// Parses a payload, and adds an estimate of its memory to `bytes`. Returns null if it is not JSON, or would take over
+/// 1 MiB. Parsed JSON can take a hundred times the size of its text.
+pub(super) fn parse(payload: &[u8], bytes: &mut usize) -> Value {
+    // An object reserves room for eleven fields, and an array for four items.
+    let cost = |byte: &u8| match byte {
+        b'{' => 640,
+        b'[' | b',' => 128,
+        _ => 1,
+    };
+    let estimate: usize = payload.iter().map(cost).sum();
+    if estimate > 1 << 20 {
+        return Value::Null;
+    }
+    *bytes += estimate;
+    serde_json::from_slice(payload).unwrap_or_default()
+}
+
 /// Returns a pattern, if the rights allow to read any of its topics.
 pub(super) fn readable(rights: &Rights, pattern: &str) -> Option<Pattern> {
     Pattern::new(pattern).ok().filter(|pattern| !rights.readable(pattern).is_empty())

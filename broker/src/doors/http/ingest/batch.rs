@@ -22,6 +22,9 @@ const SERIES_BYTES_MAX: usize = 16 << 20;
 /// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
 const AHEAD_MS_MAX: u64 = 86_400_000;
 
+/// How far a total of deltas may be dated ahead. All later totals get later times, so queries would not find them.
+const DELTA_AHEAD_MS_MAX: u64 = 10_000;
+
 /// The interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
 const INTERVAL_MS_FIRST: u64 = 60_000;
 
@@ -137,7 +140,7 @@ impl Batch {
         for (points, last) in self.series.iter_mut().zip(stored) {
             (points.is_new, points.last) = (last.is_none(), last);
             points.remove_repeats();
-            points.add_deltas();
+            points.add_deltas(self.now_ms);
             points.refuse_conflicts(&mut self.refusals);
         }
         Ok(())
@@ -191,7 +194,11 @@ impl Points {
         self.samples.sort_by_key(|point| point.ts_ms);
         let Some(last) = &self.last else { return };
         let is_last = |point: &Point| {
-            point.delta.map_or(point.ts_ms == last.ts_ms, |id| last.deltas.last() == Some(&id))
+            point
+                .delta
+                .map_or(point.ts_ms == last.ts_ms && is_same(point.value, last.value), |id| {
+                    last.deltas.last() == Some(&id)
+                })
         };
         if let Some(at) = self.samples.iter().rposition(is_last) {
             self.samples.drain(..=at);
@@ -199,8 +206,10 @@ impl Points {
         self.samples.retain(|point| point.delta.is_none_or(|id| !last.deltas.contains(&id)));
     }
 
-    /// Turns deltas into totals.
-    fn add_deltas(&mut self) {
+    /// Turns deltas into totals. A delta without a finite value is left out, because the total would be lost.
+    fn add_deltas(&mut self, now_ms: u64) {
+        self.samples
+            .retain(|point| point.delta.is_none() || point.value.is_some_and(f64::is_finite));
         let (last_ms, total) =
             self.last.as_ref().map_or((0, None), |last| (last.ts_ms, last.value));
         let (mut last_ms, mut total) =
@@ -208,26 +217,27 @@ impl Points {
         for point in self.samples.iter_mut().filter(|point| point.delta.is_some()) {
             total += point.value.unwrap_or_default();
             // A total must not be dated before a smaller one, because that would look like a restart.
-            last_ms = point.ts_ms.max(last_ms.saturating_add(1));
-            (point.ts_ms, point.value) = (last_ms, point.value.map(|_| total));
+            last_ms = point.ts_ms.min(now_ms + DELTA_AHEAD_MS_MAX).max(last_ms.saturating_add(1));
+            (point.ts_ms, point.value) = (last_ms, Some(total));
         }
     }
 
     /// Keeps one sample for each time.
     fn refuse_conflicts(&mut self, refusals: &mut Refusals) {
-        self.samples.dedup_by(|next, kept| {
-            if next.ts_ms == kept.ts_ms
-                && next.value.map(f64::to_bits) != kept.value.map(f64::to_bits)
-            {
+        let (stored, mut kept) = (self.last.as_ref().map(|last| (last.ts_ms, last.value)), None);
+        self.samples.retain(|point| {
+            let Some((_, value)) = stored.into_iter().chain(kept).find(|it| it.0 == point.ts_ms)
+            else {
+                kept = Some((point.ts_ms, point.value));
+                return true;
+            };
+            if !is_same(value, point.value) {
                 let reason =
                     "another point has the same name, labels and time (set service.instance.id)";
-                refusals.add(
-                    reason,
-                    &series::in_words(self.series.topic()).unwrap_or_default(),
-                    [next.number],
-                );
+                let name = series::in_words(self.series.topic()).unwrap_or_default();
+                refusals.add(reason, &name, [point.number]);
             }
-            next.ts_ms == kept.ts_ms
+            false
         });
     }
 
@@ -263,6 +273,11 @@ impl Points {
             start..out.len()
         })
     }
+}
+
+/// Whether two values are equal. All kinds of NaN count as equal, because a payload does not tell them apart.
+fn is_same(one: Option<f64>, other: Option<f64>) -> bool {
+    one == other || one.is_some_and(f64::is_nan) && other.is_some_and(f64::is_nan)
 }
 
 impl Refusals {

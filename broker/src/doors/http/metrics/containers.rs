@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::exposition::{Exposition, Kind, Labels};
 use crate::config::MetricNames;
-use crate::doors::http::families::{INFO, Name, ROWS, Seen, container_of, labels, readable};
+use crate::doors::http::families::{INFO, Name, ROWS, Seen, container_of, labels, parse, readable};
 
 /// A value is outdated when its newest sample is older than `STALE_US` microseconds, and also older than
 /// `INTERVALS_MISSED` measuring intervals of its source.
@@ -86,7 +86,7 @@ fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
 
 /// Adds the values of a container, unless it was removed.
 fn expose(name: &Name, container: &Container, scheme: MetricNames, all: &mut Exposition) {
-    let info = container.get(INFO).and_then(|(_, payload)| serde_json::from_slice(payload).ok());
+    let info = container.get(INFO).map(|(_, payload)| parse(payload, &mut 0));
     let info: &Value = &info.unwrap_or_default();
     if info["value"] == 0 {
         return;

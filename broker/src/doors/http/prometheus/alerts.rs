@@ -9,10 +9,10 @@ use aklight_store::Access;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::catalog::{ALERTS, alert_labels};
+use super::catalog::{ALERTS, BYTES_MAX, alert_labels};
 use super::fields::{Fields, Rules};
 use super::{of_store, put};
-use crate::doors::http::families::readable;
+use crate::doors::http::families::{parse, readable};
 
 endpoint!(
     /// Returns the rules of all consumers, each with its alerts that are pending or firing.
@@ -21,13 +21,18 @@ endpoint!(
 
 /// Returns the newest payload of each topic of a pattern that the caller may read.
 fn newest(store: &Access, pattern: &str) -> Result<Vec<Value>, Error> {
-    let mut payloads = Vec::new();
+    let (mut payloads, mut bytes) = (Vec::new(), 0);
     if let Some(pattern) = readable(&store.caller().rights().map_err(of_store)?, pattern) {
         let topics = store.newest(&[pattern]).map_err(of_store)?;
         let read = store.show(&topics, &mut |_, _, it| {
-            payloads.extend(serde_json::from_slice(it.payload).ok())
+            payloads.extend((bytes <= BYTES_MAX).then(|| parse(it.payload, &mut bytes)))
         });
         read.map_err(of_store)?;
+    }
+    if bytes > BYTES_MAX {
+        return Err(Error::Failed(format!(
+            "the records of {pattern} are too many: query ALERTS instead"
+        )));
     }
     Ok(payloads)
 }

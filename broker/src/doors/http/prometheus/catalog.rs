@@ -40,7 +40,7 @@ pub(super) const SKEW_MS_MAX: i64 = 86_400_000;
 
 /// The maximum memory of the labels that one selector finds, and what a label takes besides its text. It is enough for
 /// 100,000 series with ten labels each.
-const BYTES_MAX: usize = 160 << 20;
+pub(super) const BYTES_MAX: usize = 160 << 20;
 const LABEL_BYTES: usize = 96;
 
 /// Which series are wanted.
@@ -209,6 +209,7 @@ impl<'a> Catalog<'a> {
         if !self.wanted.matchers.iter().all(|matcher| matcher.matches(&labels)) {
             return;
         }
+        self.bytes += unit.len();
         self.bytes += labels
             .iter()
             .map(|(name, value)| LABEL_BYTES + name.len() + value.len())
@@ -241,7 +242,7 @@ impl<'a> Catalog<'a> {
         };
         let topics: Vec<_> = topics.iter().filter(may_match).cloned().collect();
         self.read(&topics, |catalog, record| {
-            if let Ok(description) = serde_json::from_slice(record.payload) {
+            if let Some(description) = Description::of(record.topic, record.payload) {
                 catalog.add(description, Origin::Plain, record);
             }
         })
@@ -254,8 +255,8 @@ impl<'a> Catalog<'a> {
             return Ok(());
         }
         let (mut topics, mut infos) = (self.recent_topics("info/docker/+/+")?, BTreeMap::new());
-        self.read(&topics, |_, record| {
-            let info = serde_json::from_slice::<Value>(record.payload).unwrap_or_default();
+        self.read(&topics, |catalog, record| {
+            let info = families::parse(record.payload, &mut catalog.bytes);
             infos.extend(container_of(record.topic).map(|(name, _)| (name, Rc::new(info))));
         })?;
         for source in
@@ -306,7 +307,7 @@ impl<'a> Catalog<'a> {
         }
         // An alert has records only when it changes, so an old one may still fire.
         self.read(&self.topics("alerts/#")?, |catalog, record| {
-            let alert = serde_json::from_slice(record.payload).unwrap_or_default();
+            let alert = families::parse(record.payload, &mut 0);
             for state in STATES {
                 let labels = alert_labels(&alert).into_iter().chain(owned([("alertstate", state)]));
                 catalog.add(described(ALERTS, Kind::Gauge, labels), Origin::Alert(state), record);

@@ -196,9 +196,14 @@ impl<'a, 'log> Group<'a, 'log> {
             let Some(mut sample) = self.found[*place].origin.sample(record) else { continue };
             sample.spacing_ms = self.spacing_ms.try_into().unwrap_or(u32::MAX);
             is_later = sample.ms > last_ms;
-            match self.samples[*place].last_mut() {
+            match &mut self.samples[*place][..] {
                 _ if is_later || sample.ms < from_ms || self.log.room == 0 => {}
-                Some(last) if self.spacing_ms > 0 && stretch(last) == stretch(&sample) => {
+                // The earliest sample is never replaced. A young series would otherwise have only one, and no rate.
+                [.., before, last]
+                    if self.spacing_ms > 0
+                        && (before.ms + 1..=sample.ms).contains(&last.ms)
+                        && stretch(last) == stretch(&sample) =>
+                {
                     *last = sample
                 }
                 _ => {
