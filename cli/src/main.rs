@@ -57,11 +57,21 @@ use crate::output::OutputError;
 /// Begin with `aklight up`, and in another terminal `aklight tail 'metrics/docker/#'`.
 #[derive(Debug, Parser)]
 #[command(name = "aklight", version, max_term_width = 100)]
-struct Cli {
+struct Cli<C: Subcommand> {
     #[command(flatten)]
     log: LogArgs,
     #[command(subcommand)]
-    command: Command,
+    command: C,
+}
+
+#[derive(Debug, Subcommand)]
+enum Daemon {
+    /// Run a broker
+    Broker(Box<BrokerArgs>),
+    /// Measure this machine or container, and send the samples to a broker
+    Producer(ProducerArgs),
+    /// Read metrics, check them against rules, and send alerts
+    Consumer(Box<ConsumerArgs>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -70,12 +80,8 @@ enum Command {
     Serve(up::serve::ServeArgs),
     /// Try AKLight: run three brokers, two producers and a consumer on this machine
     Up(up::UpArgs),
-    /// Run a broker
-    Broker(Box<BrokerArgs>),
-    /// Measure this machine or container, and send the samples to a broker
-    Producer(ProducerArgs),
-    /// Read metrics, check them against rules, and send alerts
-    Consumer(Box<ConsumerArgs>),
+    #[command(flatten)]
+    Daemon(Daemon),
     /// Run a command for each message of a queue, with retries
     Work(work::WorkArgs),
     /// Load this machine, to see alerts fire
@@ -139,15 +145,7 @@ impl Command {
     /// Whether the command runs as a service, so that its log is its main output. Other commands print a result and
     /// exit.
     fn serves(&self) -> bool {
-        matches!(
-            self,
-            Self::Serve(_)
-                | Self::Up(_)
-                | Self::Broker(_)
-                | Self::Producer(_)
-                | Self::Consumer(_)
-                | Self::Work(_)
-        )
+        matches!(self, Self::Serve(_) | Self::Up(_) | Self::Daemon(_) | Self::Work(_))
     }
 
     /// Whether the command draws a full-screen display on the terminal, so that log lines on stderr would garble it.
@@ -156,11 +154,22 @@ impl Command {
     }
 }
 
+/// Reads the command line. For a daemon, clap does not build the definitions of the other commands. That is a shortcut:
+/// the daemon would keep their memory, over half a megabyte, for as long as it runs.
+fn parse() -> Cli<Command> {
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    if !first.to_str().is_some_and(Daemon::has_subcommand) {
+        return settings::parse();
+    }
+    let Cli { log, command } = settings::parse();
+    Cli { log, command: Command::Daemon(command) }
+}
+
 fn main() -> ExitCode {
     // `up` and `serve` start this program again as /proc/self/exe. Without this call, process lists would show it as
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
-    let Cli { log, command } = settings::parse();
+    let Cli { log, command } = parse();
     if command.serves() {
         log.init();
     } else if !command.draws_over_its_log() {
@@ -179,13 +188,13 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let whole = || settings::with_config_flag(Cli::command());
+    let whole = || settings::with_config_flag(Cli::<Command>::command());
     match command {
         Command::Serve(args) => up::serve::run(&args, log),
         Command::Up(args) => up::run(&args, log),
-        Command::Broker(args) => aklight_broker::run(*args),
-        Command::Producer(args) => aklight_producer::run(args),
-        Command::Consumer(args) => aklight_consumer::run(*args),
+        Command::Daemon(Daemon::Broker(args)) => aklight_broker::run(*args),
+        Command::Daemon(Daemon::Producer(args)) => aklight_producer::run(args),
+        Command::Daemon(Daemon::Consumer(args)) => aklight_consumer::run(*args),
         Command::Work(args) => work::run(&args),
         Command::Stress(args) => aklight_stress::run(args),
         Command::Top(args) => top::run(&args),

@@ -70,6 +70,14 @@ fn every_command_has_help_and_knows_the_common_flags() {
 }
 
 #[test]
+fn a_daemon_has_the_same_flags_with_and_without_the_shortcut_of_the_parser() {
+    let help = |args: &[&str]| aklight(args).stdout;
+    for daemon in ["broker", "producer", "consumer"] {
+        assert_eq!(help(&[daemon, "--help"]), help(&["--log-level=info", daemon, "--help"]));
+    }
+}
+
+#[test]
 fn mistakes_on_the_command_line_are_exit_code_2() {
     check(&[], 2, &["Usage:"]);
     check(&["nonsense"], 2, &["unrecognized subcommand"]);
