@@ -23,6 +23,7 @@ ARG CARGO_PROFILE_DIST_LTO=thin
 # Without debug information, the program has a fifth of the size.
 ENV CARGO_PROFILE_DIST_DEBUG=0 CARGO_PROFILE_DIST_STRIP=true
 COPY Cargo.toml Cargo.lock ./
+COPY .cargo .cargo
 COPY common/Cargo.toml common/
 COPY auth/Cargo.toml auth/
 COPY queue/Cargo.toml queue/
