@@ -42,7 +42,7 @@ pub enum LogFormat {
 /// so every subcommand accepts them.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
-    /// How much to log: off, error, warn, info, debug, trace, or directives such as
+    /// How much to log: off, error, warn, info, debug, or directives such as
     /// info,openraft=debug [default: RUST_LOG, else info, or warn for a client]
     #[arg(long, value_name = "LEVEL", env = "AKLIGHT_LOG_LEVEL", value_parser = check_level,
           global = true, help_heading = "Common options")]
