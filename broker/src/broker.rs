@@ -234,7 +234,8 @@ impl Guests {
         let kafka = all("--kafka-listen", &config.doors.kafka)?;
         let mut advertised = config.doors.kafka_advertise.clone();
         if advertised.is_empty() {
-            // The host of --advertise would not lead to a listener on loopback.
+            // A listener on loopback advertises its own address, because clients cannot reach it through the host of
+            // --advertise.
             let address = |bound: SocketAddr| match config.advertise.as_deref().map(host_of) {
                 Some(host) if !bound.ip().is_loopback() => format!("{host}:{}", bound.port()),
                 _ => advertise(None, bound),
@@ -245,7 +246,8 @@ impl Guests {
         Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.doors.mqtt_keep_alive_max })
     }
 
-    /// Returns the number of doors that `--max-connections` applies to, with that of the line protocol.
+    /// Returns the number of protocols that `--max-connections` applies to: the line protocol, plus Kafka and MQTT if
+    /// they are enabled.
     fn doors(&self) -> usize {
         1 + usize::from(!self.kafka.is_empty()) + usize::from(!self.mqtt.is_empty())
     }
@@ -413,8 +415,8 @@ fn segments_max(config: &StoreConfig) -> u64 {
     bytes / config.log.segment_bytes + 2
 }
 
-/// Raises the limit of open files for the clients of messages over HTTP, as far as the system allows. Returns the
-/// number of files that remain for them besides the `needed` ones.
+/// Raises the limit of open files as far as the system allows, for the HTTP clients that send or receive messages.
+/// Returns the number of files that these clients can use after `needed` files are set aside.
 fn spare_files(needed: u64) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     let raised = (needed + http::MESSAGING_MAX as u64).min(hard).max(soft);

@@ -61,7 +61,8 @@ impl Opening {
         let (args, folder) = (&config.security, &config.store.data_dir);
         let is_reachable = listening(config).any(|address| !is_loopback(address.ip()));
         let is_open = args.insecure || !(is_reachable || args.closed);
-        // The --peers of a cluster that has grown may still name only its first broker.
+        // The data folder is checked too, because --peers may still name only the first broker after a cluster has
+        // grown.
         let is_alone =
             config.store.peers.len() <= 1 && !data_dir::has_others(&*RealDisk::shared(), folder);
         let file = args.cluster_secret_file.clone().unwrap_or_else(|| folder.join(SECRET_FILE));
@@ -120,9 +121,11 @@ impl Opening {
         }
     }
 
-    /// Says how to log in to a closed broker whose page is at `url`. `now` is in Unix seconds. A link gives all rights,
-    /// so it is written only to the process's log, and never to the events, which clients can read. It is left out
-    /// when the cluster has a user, and by one of several brokers, which may not know the users yet.
+    /// Logs how to log in to a closed broker whose page is at `url`. `now` is in Unix seconds.
+    ///
+    /// A login link gives all rights. So it is written only to the process's log, and never to the events, which
+    /// clients can read. No link is written if the cluster has a user. A broker that has peers writes none either,
+    /// because it may not know the users yet.
     pub(crate) fn invite(&self, url: &str, now: u64) {
         let Some(file) = self.sources.secret_file.as_ref().filter(|_| !self.gate.is_open()) else {
             return;

@@ -253,7 +253,8 @@ fn invalid_credentials(site: &Site) -> Vec<(&'static str, String)> {
 
 #[test]
 fn nobody_gets_in_and_every_refusal_is_recorded() {
-    // A broker records at most 1,000 refusals of one address in an hour, and each route gets about 19.
+    // Each group of 45 routes gets a new broker. A broker records at most 1,000 refusals of one address in an hour, and
+    // each route causes about 19.
     routes().chunks(45).for_each(are_closed);
 }
 

@@ -60,12 +60,12 @@ fn receive(nc: &mut Nc, fields: &str) -> Vec<Task> {
     lines.iter().map(|line| task(line)).collect()
 }
 
-/// Receives all messages that wait now, for good.
+/// Receives all waiting messages, with a visibility timeout that outlasts the test.
 fn all(nc: &mut Nc, queue: &str) -> Vec<Task> {
     receive(nc, &format!("{queue}|10000|0|3600000"))
 }
 
-/// Waits for the next message, and receives it for good.
+/// Waits for the next message, and receives it with a visibility timeout that outlasts the test.
 fn next(nc: &mut Nc, queue: &str) -> Task {
     receive(nc, &format!("{queue}|1|{LONG}")).pop().expect("a message")
 }
@@ -288,7 +288,8 @@ fn a_message_that_keeps_failing_travels_alone_and_becomes_a_dead_letter() {
 fn a_waiting_worker_is_named_in_the_batch_of_its_message() {
     let (_folder, broker) = start(&ONE);
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
-    // Nothing shows that the worker waits already, so the test tries until it did.
+    // The test cannot see whether the worker's RECEIVE is already waiting. So it retries until the RECEIVE arrives
+    // before the message.
     wait_for("a message and its take share a batch", || {
         worker.send(&format!("RECEIVE|jobs|1|{LONG}"));
         assert_eq!(nc.ask("PING|1"), "PONG|1");

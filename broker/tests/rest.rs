@@ -110,7 +110,7 @@ impl Stream {
     fn next(&mut self) -> Option<(String, Value)> {
         let (mut name, deadline) = (String::new(), Instant::now() + PATIENCE);
         for line in (&mut self.lines).lines() {
-            // `alive` keeps the timeout of the socket from passing.
+            // The deadline is checked here, because `alive` events keep the socket from timing out.
             assert!(Instant::now() < deadline, "no event came in time");
             match line.expect("the stream goes on").split_once(": ") {
                 Some(("id", id)) => id.clone_into(&mut self.id),
@@ -255,7 +255,7 @@ fn more_workers_can_wait_than_there_are_turns_or_places_for_strangers() {
     let (_folder, _broker, client) = start(&[]);
     let wait = |_| {
         let worker = client.begin(&format!("{JOBS}?wait=5m"));
-        // This keeps the test from opening more connections than the broker has looked at.
+        // This round trip keeps the test from opening connections faster than the broker reads their requests.
         assert_eq!(client.raw("GET /livez", "").0, 200);
         worker
     };
@@ -507,7 +507,7 @@ fn every_broker_of_a_cluster_takes_every_request() {
     for (n, first) in clients.iter().enumerate() {
         let (second, third, name) = (&clients[(n + 1) % 3], &clients[(n + 2) % 3], format!("n{n}"));
         for kind in ["topics", "queues"] {
-            // A request that was repeated may find its own result.
+            // Status 409 is accepted too, because a retried request may find what its first attempt has created.
             let (status, answer) =
                 first.insist(&format!("POST /messages/{kind}"), &json!({"name": name}));
             assert!([201, 409].contains(&status), "{answer}");

@@ -30,7 +30,8 @@ pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Comm
         .args(args)
         // The settings file of the parent does not apply to the child.
         .env_remove("AKLIGHT_CONFIG")
-        // The user's login is for other brokers than those that the parent starts.
+        // The child does not inherit the user's credentials, because they are not meant for the brokers that the parent
+        // starts.
         .env_remove("AKLIGHT_KEY")
         .env_remove("AKLIGHT_KEY_FILE")
         .env_remove("AKLIGHT_CA")

@@ -64,12 +64,14 @@ impl ClientKeys {
     /// Returns false if the key's file holds a key that this module has not derived.
     fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
         DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(self.0.join(id))?;
-        // A certificate's signature is random, so the old file cannot be compared with the new text.
+        // The certificates are always written again. Their signatures are random, so a comparison cannot show whether
+        // the file is up to date.
         replace(&self.ca_file(id), &secrets.authorities_pem())?;
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
         let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
         let (old, new) = (read(&file)?, secrets.key(id, 0));
-        // The file equals `new` without a matching checksum after a crash between the two writes below.
+        // A file that equals `new` counts as ours even if the checksum differs. A crash between the two writes below
+        // leaves that state.
         let is_ours = ["", &new].contains(&old.trim()) || checksum(&old) == read(&checksum_file)?;
         if is_ours {
             update(&file, &format!("{new}\n"))?;

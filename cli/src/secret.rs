@@ -115,7 +115,7 @@ impl FileArgs {
         }
         match <[_; 1]>::try_from(find_secrets()?) {
             Ok([found]) => {
-                // The file may belong to another cluster than the user has in mind.
+                // The path is printed, because the file may belong to a different cluster than the user expects.
                 eprintln!("using the secret in {}", found.0.display());
                 Ok(found)
             }

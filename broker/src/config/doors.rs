@@ -32,7 +32,7 @@ pub struct DoorArgs {
 pub struct DoorConfig {
     /// The addresses that Kafka clients connect to.
     pub kafka: Vec<SocketAddr>,
-    /// The `host:port` that clients are told for each of them. The list is empty if the user has named none.
+    /// The advertised `host:port` for each address in `kafka`. The list is empty if the user has given none.
     pub kafka_advertise: Vec<String>,
     /// The addresses that MQTT clients connect to.
     pub mqtt: Vec<SocketAddr>,

@@ -184,7 +184,8 @@ impl SharedLines {
         if let Some(known) = state.kept.iter().rev().find(|known| known.entry == entry) {
             return Ok(Some(known.clone()));
         }
-        // A stream reads a long batch in many steps. Only the first may encode it, in case it does not stay cached.
+        // A stream reads a long batch in several steps, and only the first step may encode the whole batch. Otherwise a
+        // batch that drops out of the cache would be encoded again at every step.
         let is_shared = state.subscribers > 1
             && due.from <= header.base_offset
             && due.end.0.saturating_sub(header.base_offset.0) <= NEAR_RECORDS

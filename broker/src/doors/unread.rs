@@ -64,7 +64,8 @@ pub(super) struct Share {
 }
 
 impl Unread {
-    /// Receives messages for the connection that has `place`. The caller tells the share the length of its answer.
+    /// Receives messages for the connection that has `place`. The caller must then set the size of the returned `Share`
+    /// to the length of its answer.
     pub(super) async fn receive(
         self: &Arc<Self>,
         queue: &Queue,
@@ -74,7 +75,8 @@ impl Unread {
         let expected = queue.expected_bytes(&wanted)?;
         if expected > SHORT_BYTES {
             let share = self.reserve(expected, place).await?;
-            // Another worker may get the messages first. The room must not stay reserved during a wait for new ones.
+            // This request does not wait, because memory must not stay reserved during a wait. It may find nothing if
+            // another worker has taken the messages first.
             let tasks = queue.receive(Wanted { wait_ms: 0, ..wanted.clone() }).await?;
             if !tasks.is_empty() || wanted.wait_ms == 0 {
                 return Ok((tasks, share));

@@ -63,8 +63,9 @@ impl AsyncRead for Rationed {
         if self.socket.limit() > 0 {
             return Pin::new(&mut self.socket).poll_read(context, buffer);
         }
-        // tokio-rustls reads until it has to wait, and only then notices that the handshake is complete. So a client's
-        // first commands may use up the ration. One pause tells that case from a handshake that is too long.
+        // At the byte limit, the first read returns `Pending`, and only the second fails. tokio-rustls notices that the
+        // handshake is complete only when a read has to wait. So the limit may have been reached by the client's first
+        // commands, and not by a handshake that is too long.
         if std::mem::replace(&mut self.has_paused, true) {
             return Poll::Ready(Err(io::Error::other("the TLS handshake is too long")));
         }
@@ -164,7 +165,7 @@ impl Acceptor {
             };
             handshake(socket, config).await
         };
-        // The state of a handshake is large. In a box, it does not enlarge the task of every plain connection.
+        // The handshake's future is large. It is boxed, so that it does not enlarge the task of every plain connection.
         tokio::select! {
             encrypted = Box::pin(encrypted) => encrypted,
             () = place.lost().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),

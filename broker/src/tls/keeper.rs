@@ -155,7 +155,8 @@ impl Keeper {
         let text = format!("the cluster's secret was read again, with the ids {}", ids.join(", "));
         let is_removed = self.gate.secrets().ids().any(|old| !ids.contains(&old));
         self.gate.set_secrets(secrets);
-        // The old connections are closed only when new ones get the new settings.
+        // If a secret was removed, this guard closes the connections between brokers. It does so after `issue`, so that
+        // the brokers reconnect with the new settings.
         let _closes = is_removed.then(|| std::mem::take(&mut self.withdrawn).drop_guard());
         self.issue().map(|()| text)
     }

@@ -81,7 +81,7 @@ impl PeerTls {
             return Some(Proven { stream: Accepted::Plain(socket), withdrawn });
         }
         if !is_tls {
-            // A connection without a single byte is a check of the port, not an attempt to get in.
+            // A connection that sends nothing is not recorded, because it only checks whether the port is open.
             if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
                 self.record(from, "it sent plain text, but brokers must use the cluster's secret");
                 refuse(socket, &go_away()).await;

@@ -32,7 +32,8 @@ const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
 const REST_MS: Range<u64> = 1_000..5_000;
 const AWAY_MS: Range<u64> = 0..3_000;
 
-/// A command that takes longer hangs. Even with several kills in its way, it needs less than a minute.
+/// The time after which a command counts as hung. A command needs less than a minute, even if several kills interrupt
+/// it.
 const ANSWER_MAX: Duration = Duration::from_secs(180);
 
 /// What the clients and the killer share.

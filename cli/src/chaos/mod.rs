@@ -209,7 +209,7 @@ fn with_records(
     let mut nemesis = Nemesis::new(brokers, small, http, clock, story, rng);
     let (exit, is_clean) = block_on(chaos.with_nemesis(&mut nemesis))?;
     if let Some(victim) = nemesis.small_victim().filter(|_| keep || !is_clean) {
-        // Dropping `nemesis` unmounts the small disk, so its files are copied.
+        // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
         let home = &nemesis.brokers[victim].home;
         disk::copy(home, &home.with_extension("disk"))
             .with_context(|| format!("{} cannot be copied", home.display()))?;

@@ -36,14 +36,14 @@ pub struct Question {
 }
 
 impl Sales {
-    /// Draws the sales.
+    /// Generates random sales.
     pub fn new(rng: &mut impl Rng) -> Self {
         let mut below = |end| rng.random_range(0..end);
         let sale = |_| Sale { store: below(STORES), user: below(USERS), cents: below(CENTS_MAX) };
         Self((0..SALES).map(sale).collect())
     }
 
-    /// Returns the statement that defines their table.
+    /// Returns the SQL statement that defines the table of sales.
     pub fn definition() -> String {
         format!(
             "CREATE EXTERNAL TABLE sales (id INT, store INT, buyer INT, cents BIGINT) \
@@ -51,13 +51,13 @@ impl Sales {
         )
     }
 
-    /// Returns their records.
+    /// Returns the payload of each sale's record.
     pub fn payloads(&self) -> Vec<String> {
         let line = |(id, it): (_, &Sale)| format!("{id},{},{},{}", it.store, it.user, it.cents);
         self.0.iter().enumerate().map(line).collect()
     }
 
-    /// Draws a question: a filter, sums, or a ranking.
+    /// Generates a random query with its answer: a filter, sums, or a ranking.
     pub fn question(&self, mark: &str, rng: &mut impl Rng) -> Question {
         let first = rng.random_range(0..SALES / 2);
         let (sales, chosen) = (format!("sales WHERE id >= {first}"), &self.0[first..]);

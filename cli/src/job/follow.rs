@@ -27,8 +27,8 @@ impl<'a> Jobs<'a> {
         Self { journal: Journal { pool: Pool::new(config.clone()) }, config, program }
     }
 
-    /// Starts a process for a job. `order` is the offset and the kind of the order, unless the job is a query that the
-    /// process answers on `output`.
+    /// Starts a child process that runs a job. `order` is the offset and the action of the order to carry out. It is
+    /// `None` for a query, whose result the process writes to `output`.
     pub fn beside(
         &self,
         job: &Job,

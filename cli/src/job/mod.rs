@@ -114,8 +114,10 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Freezes the job's input. If the description has not changed, a continuous job continues where it was, and so does a
-/// job that was interrupted while it published. Their targets would otherwise get rows twice.
+/// Sets the end of the job's input to the current end of the log.
+///
+/// An earlier job with the same description is resumed if it is continuous, or was interrupted while it published its
+/// output. Starting again would write rows to the target twice.
 async fn prepared(jobs: &Jobs<'_>, job: Job) -> anyhow::Result<Job> {
     let is_same = |Status { job: old, .. }: &Status| {
         (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())

@@ -174,7 +174,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
     let queue = &name.queue;
     let answer = name.order(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
     let mut text = format!("Messages moved from {queue}: {}", answer["moved"]);
-    // The redrive has succeeded, even if the counts cannot be read.
+    // An error in reading the counts is ignored, because the redrive has already succeeded.
     let view = name.http.any()?.get(&format!("{QUEUES}/{queue}")).await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
     if let Some(QueueView { counts, settings, .. }) = view {

@@ -83,7 +83,7 @@ fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut cells = ["receipt", "group", "data"].map(|field| text(&message[field])).to_vec();
     cells.extend(message.get("encoding").map(|encoding| format!("({})", text(encoding))));
-    // The history is too long for a line. JSON shows it.
+    // The history attribute is left out, because it is too long for one line. The JSON output includes it.
     let attributes = message["attributes"].as_object().into_iter().flatten();
     let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);
     cells.extend(attributes.map(|(name, value)| format!("{name}={}", text(value))));

@@ -75,9 +75,9 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
         bail!("--dedup would drop every line but the first: give the message as an argument");
     }
     let config = args.brokers.config().await?;
-    // Unlike the producer, this client says at once if no broker runs or the login fails.
+    // A test connection fails at once if no broker runs or the login is refused. The producer would keep retrying.
     Client::connect(config.clone()).await?.quit().await?;
-    // The id must be new. Otherwise the broker would take the messages for repeats of an earlier command's.
+    // Each run uses a new producer id. Otherwise the broker would drop the messages as duplicates of an earlier run's.
     let config = ClientConfig { id: format!("cli.{:016x}", rand::random::<u64>()), ..config };
     let producer = Producer::open(config, 1, SystemClock::shared());
     let mut sender = Sender { args, producer, output: Output::new(&args.output), refused: 0 };

@@ -201,7 +201,7 @@ impl App {
             BrokerAnswer::Failed(Ask::Queues, error) => self.queues = Some(Err(error)),
             BrokerAnswer::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
             BrokerAnswer::Failed(Ask::Jobs, error) => self.jobs = Some(Err(error)),
-            // The answer to an earlier search may come later.
+            // A late answer to an earlier search is ignored.
             BrokerAnswer::Metrics(search, _) if search != self.metrics.question.search => {}
             BrokerAnswer::Metrics(_, listing) => self.metrics.listing = Some(Ok(listing)),
             BrokerAnswer::Failed(Ask::Metrics(_), error) => self.metrics.listing = Some(Err(error)),

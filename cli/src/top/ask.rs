@@ -149,7 +149,8 @@ impl Asker {
         let mut http = self.http.any()?;
         let queues = http.get("/messages/queues").await?;
         let (pattern, from) = (REPORTS.replace('+', "%2B"), now_ms.saturating_sub(SHOWN_MS));
-        // An account may see queues without the right to read the reports.
+        // A failure of this request is tolerated, because an account may see queues without the right to read the
+        // reports.
         let reports = http.get(&format!("/api/last?match={pattern}&from={from}")).await;
         Ok(Queues::new(&queues, reports.as_ref().ok())?)
     }

@@ -36,7 +36,7 @@ pub struct Metrics {
 pub struct Question {
     /// The words that a metric must contain.
     pub search: String,
-    /// The topic whose chart is shown. If the list does not have it, that of the first row is.
+    /// The topic whose chart is shown. If this topic is not in the list, the chart of the first row is shown.
     pub selected: Option<String>,
 }
 
@@ -52,9 +52,9 @@ pub enum Typing {
 /// The matching metrics.
 #[derive(Debug)]
 pub struct Listing {
-    /// The first of them by topic.
+    /// The first matching metrics, ordered by topic.
     pub rows: Vec<Row>,
-    /// The number of the others.
+    /// The number of matching metrics that are not in `rows`.
     pub left_out: u64,
     /// The topic that was selected, and its values.
     pub chart: Option<(String, Series)>,
@@ -101,7 +101,7 @@ impl Row {
         format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
     }
 
-    /// Returns the beginning of the names of its rules, as the web page writes it.
+    /// Returns the prefix for the names of this metric's alert rules. The web page uses the same prefix.
     fn rule(&self) -> String {
         let Some([.., hash]) = series::parts(&self.topic) else {
             return self.name.replace('/', "-");
@@ -188,7 +188,8 @@ impl Metrics {
     }
 
     fn begin(&mut self, typing: Typing) -> Option<Wish> {
-        // The first row may change while the user types, and the rule must be for the row that was shown.
+        // A step of 0 pins the selection to the current row. The first row may change while the user types, and a new
+        // rule must apply to the row that was shown.
         self.step(0);
         self.typing = Some(typing);
         None

@@ -143,8 +143,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Lets the brokers serve another protocol, on ports from `first` on. If one of them is taken, no broker does,
-    /// because many machines already run such a server.
+    /// Enables another protocol on all brokers, on ports that begin at `first`. If one of these ports is in use, the
+    /// protocol stays disabled on all brokers. That is not an error, because many machines already run such a server.
     pub fn open_door(&mut self, protocol: &str, first: Option<u16>) {
         let Some(first) = first else { return };
         let flag = protocol.to_lowercase();

@@ -101,7 +101,8 @@ pub struct UpArgs {
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let mut layout = Layout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
-    // A second cluster on this machine must not take the usual ports from the first.
+    // The standard Kafka and MQTT ports are the default only with the default client port. So a second cluster on this
+    // machine does not take them from the first.
     let usual = |port| (args.port == PORT_DEFAULT).then_some(port);
     layout.open_door("Kafka", args.kafka_port.or(usual(9092)));
     layout.open_door("MQTT", args.mqtt_port.or(usual(1883)));

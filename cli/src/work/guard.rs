@@ -20,10 +20,10 @@ use crate::child;
 pub struct Guard(Child);
 
 impl Guard {
-    /// Starts the guard. The queue only appears in the list of processes.
+    /// Starts the guard process. `queue` only serves to identify it in the list of processes.
     pub fn start(queue: &QueueName) -> io::Result<Self> {
         let args = ["work", "--guard", &format!("guard-of-{queue}"), "--", "-"].map(str::to_owned);
-        // The guard must outlive the worker, so it gets a signal that does not end it.
+        // The parent-death signal is the harmless SIGCONT, because the guard must outlive the worker.
         let mut command = child::command(&args, Signal::SIGCONT);
         command.env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
     }
@@ -57,7 +57,8 @@ impl Drop for Guard {
 
 /// Does the work of the guard, until the worker has ended.
 pub fn run() -> nix::Result<()> {
-    // A service manager may send these signals to all processes of the service, and the worker continues after them.
+    // The guard blocks these signals, because it must outlive the worker. A service manager may send them to all
+    // processes of the service, and the worker does not end at once.
     SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]).thread_block()?;
     let mut groups = BTreeSet::new();
     for line in io::stdin().lock().lines().map_while(Result::ok) {

@@ -33,7 +33,7 @@ const WAIT_MS: u32 = 1000;
 /// How often a job that has no pass asks the breaker again. People do not notice this delay.
 const ADMIT_EVERY: Duration = Duration::from_millis(200);
 
-/// How often the visibility timeout is extended within its length. One extension may be lost or late.
+/// The number of extensions that are sent per visibility timeout. With three, one of them may be lost or late.
 const HOLDS_A_TIMEOUT: u32 = 3;
 
 /// The least time that a broker gets to answer a HOLD. It is enough for an election.
@@ -125,7 +125,8 @@ impl Job<'_> {
             let mut pause = every;
             while timeout(pause, ended.notified()).await.is_err() {
                 let hold = async |client: &mut Client| {
-                    // A broker that hangs must leave time to ask another one before the timeout passes.
+                    // The request has a time limit. If the broker hangs, another one can then be asked before the
+                    // visibility timeout expires.
                     let (broker, waited) = (client.broker().to_owned(), every.max(HOLD_WAIT_MIN));
                     let held = timeout(waited, client.hold(queue.as_str(), task.receipt, *hold_ms));
                     held.await.unwrap_or(Err(ClientError::TimedOut { broker, waited }))
@@ -251,7 +252,8 @@ impl Job<'_> {
     }
 }
 
-/// Whether an error in starting the command would be the same for every message. A lack of memory may pass.
+/// Whether an error in starting the command would be the same for every message. A lack of memory does not count,
+/// because it may be temporary.
 fn is_lasting(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
         || error.raw_os_error() == Some(nix::libc::ENOEXEC)

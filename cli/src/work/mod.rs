@@ -58,7 +58,8 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
     let guard = Guard::start(&args.queue).context("the guard of the commands cannot be started")?;
     block_on(async {
         let config = args.brokers.config().await?;
-        // A wrong address or key is reported at once. Later the worker waits for its brokers.
+        // A test connection reports a wrong address or key at once. After this point, the worker retries failed
+        // connections.
         Client::connect(config.clone()).await?.quit().await?;
         work(args, &config, &guard, &reports).await.map(ExitCode::from)
     })
@@ -80,7 +81,8 @@ async fn work(
     let jobs = (0..args.jobs).map(|_| async {
         if let Err(error) = job.work(Link::new(config.clone())).await {
             state.enter(Phase::Finishing);
-            // The text of a refusal contains its cause, which would otherwise be printed twice.
+            // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
+            // printed twice.
             let error = if error.is::<ClientError>() { anyhow!("{error}") } else { error };
             failure.borrow_mut().get_or_insert(error);
         }

@@ -116,7 +116,8 @@ impl Drop for Process<'_> {
         let _ = killpg(self.id(), Signal::SIGKILL);
         let _ = self.child.kill();
         self.guard.forget(self.id());
-        // A process that waits for a disk ends late even after SIGKILL, and the other jobs must not wait for it.
+        // A process that has not ended yet is reaped on another thread, so that the other jobs are not blocked. Disk
+        // I/O can delay the end even after SIGKILL.
         if let Ok(None) = self.child.try_wait() {
             let id = self.id();
             std::thread::spawn(move || nix::sys::wait::waitpid(id, None));
@@ -152,7 +153,7 @@ impl LastLine {
             if matches!(byte, b'\n' | b'\r') {
                 self.is_whole = true;
             } else if (self.is_whole || self.bytes.is_empty()) && byte.is_ascii_whitespace() {
-                // Blanks at the beginning of a line do not replace the line before it.
+                // Leading whitespace is skipped, so that a blank line does not replace the previous line.
             } else if std::mem::take(&mut self.is_whole) {
                 self.bytes.clear();
                 self.bytes.push(byte);

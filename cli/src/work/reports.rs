@@ -21,7 +21,8 @@ use super::state::{Phase, State};
 /// The shortest time between two reports. It keeps a fast worker from writing a report for each message.
 const GAP: Duration = Duration::from_secs(1);
 
-/// How long an ending worker tries to say so. Without this report it is shown for some more seconds.
+/// How long a stopping worker tries to send its final report. Without that report, the worker stays listed for some
+/// more seconds.
 const LAST_WAIT: Duration = Duration::from_secs(2);
 
 /// The maximum number of workers of one queue and name on a machine. `--jobs` is the way to run more commands.
@@ -41,7 +42,8 @@ impl Reports {
             let suffix = if number == 1 { String::new() } else { format!("-{number}") };
             let topic = Topic::new(&format!("{WORKERS_PREFIX}{queue}/{name}{suffix}"))
                 .context("the worker's name does not fit into a topic: give another --name")?;
-            // The address of a socket is too short for a topic.
+            // The address contains a checksum of the topic, because the topic itself may be too long for a socket
+            // address.
             let address = format!("aklight-work-{:08x}", crc32c::crc32c(topic.as_str().as_bytes()));
             let address = SocketAddr::from_abstract_name(address)?;
             match UnixDatagram::bind_addr(&address) {
@@ -66,7 +68,8 @@ impl Reports {
             () = regular => return,
             () = state.reached(Phase::Ended) => {}
         }
-        // If a report was interrupted above, its answer is taken for that of this one. Both are stored, in order.
+        // If a report was interrupted above, this call reads the reply to that report instead of its own. That is
+        // harmless, because both reports are stored, in order.
         let _ = timeout(LAST_WAIT, self.send_one(&mut link, state)).await;
     }
 

@@ -39,7 +39,7 @@ pub struct Input {
     read_bytes: usize,
     budget: Arc<Semaphore>,
     patience: Duration,
-    /// The share of the large frame that is being read, and the time by which it must be complete.
+    /// The memory reserved for the large frame that is being read, and the time by which the frame must be complete.
     large: Option<(OwnedSemaphorePermit, Instant)>,
 }
 
@@ -71,7 +71,8 @@ impl Input {
         let bytes = self.buffer.split_to(length).freeze();
         let share = self.large.take().map(|(share, _)| share);
         if share.is_some() {
-            // The rest would keep the memory of the large frame.
+            // The remaining bytes are copied to a new buffer. Otherwise they would keep the large frame's memory
+            // allocated.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Some(Frame { bytes, _share: share })
@@ -96,7 +97,8 @@ impl Input {
                 return Ok(frame);
             }
             let wanted = self.wanted()?.unwrap_or_default();
-            // A length alone takes no share, because it costs a client nothing to send one.
+            // Memory is reserved only after `READ_BYTES_MAX` bytes have arrived. Otherwise a client could use up the
+            // budget by sending only length fields.
             if self.buffer.len() >= READ_BYTES_MAX && self.large.is_none() {
                 let bytes = u32::try_from(wanted).map_err(io::Error::other)?;
                 let share = self.budget.clone().acquire_many_owned(bytes).await;

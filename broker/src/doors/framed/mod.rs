@@ -82,8 +82,8 @@ impl Common {
         Ok((self.store.access(caller), counted))
     }
 
-    /// Waits until no other connection of this door changes the saved state with this key. Otherwise all but one of
-    /// the changes would fail, and would have to be made again.
+    /// Locks the saved state with this key against the other connections of this door. Without the lock, all but one of
+    /// several concurrent changes would fail and need a retry.
     pub(super) async fn turn(&self, key: &str) -> MutexGuard<'_, ()> {
         self.turns[FixedState::default().hash_one(key) as usize % self.turns.len()].lock().await
     }

@@ -14,7 +14,7 @@ pub struct Output {
     written: usize,
     writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     stalled_max: Duration,
-    /// The time by which the client must take more bytes, while some wait.
+    /// The time by which the client must read more bytes. It is set only while output is pending.
     until: Option<Instant>,
 }
 
@@ -47,7 +47,7 @@ impl Output {
         }
     }
 
-    /// Writes one message. No other bytes may wait.
+    /// Writes one message. The output buffer must be empty.
     ///
     /// # Errors
     /// As [`Self::send`].

@@ -99,7 +99,7 @@ impl Port {
             connections.spawn(async move {
                 let served = async {
                     let link = Box::pin(serving.enter(socket, place.clone())).await?;
-                    // In a box, the state of the conversation does not exist twice in the task.
+                    // The future is boxed, so that the task does not reserve memory for it twice.
                     Box::pin(converse(link, nth)).await
                 };
                 let mut fault = serving.store.fault();

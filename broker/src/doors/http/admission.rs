@@ -120,7 +120,8 @@ impl Entrance {
         lease.admit(&caller, &self.shared.known)?;
         caller.request(turns.read_body(self.turn, lease, content).await?.len() as u64)?;
         if head.method == Method::GET {
-            // A GET may wait for minutes, and must not keep the place of a body that nobody reads.
+            // The body of a GET is dropped and its slot is released. No handler reads that body, and the request may
+            // wait for minutes.
             *content = Body::empty();
             lease.release_body();
         }
@@ -147,7 +148,8 @@ impl Entrance {
         let authorization = Authorization::of(&head.headers).inspect_err(refuse)?;
         let signature;
         let credential = match (&authorization, session) {
-            // A proxy that asks the browser for a password of its own passes that on as Basic.
+            // A session cookie takes precedence over Basic credentials, because those may be the password for a proxy
+            // in front of the broker.
             (None | Some(Authorization::Basic { .. }), Some(token)) => Credential::Session(token),
             (None, None) => Credential::None,
             (Some(Authorization::Basic { id, secret }), None) => Credential::Key { id, secret },

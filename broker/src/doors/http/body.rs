@@ -39,7 +39,7 @@ pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let refusal =
         || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
-    // A body that is announced as too long stays unread, so that it can be discarded.
+    // A body whose declared length is too large is refused without being read. The caller can then still discard it.
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(refusal());
     }

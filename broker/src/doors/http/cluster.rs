@@ -62,7 +62,8 @@ pub(super) async fn status(Visitor(store): Visitor) -> Response {
 async fn change(store: Access, change: Change) -> Result<Response, Problem> {
     let action = change.to_string();
     match store.change(change).await {
-        // The broker's settings have refused this, not the caller's rights, so the store has not recorded it.
+        // This refusal is written to the audit log here. The store records only missing rights, and this refusal comes
+        // from the broker's settings.
         Err(StoreError::Forbidden(text)) => {
             Err(store.caller().refuse(&action, Denial::Forbidden(text)).into())
         }

@@ -57,7 +57,8 @@ impl<'a> Authorization<'a> {
 
 /// Reads the signature of a request. `fields` comes from [`Authorization::Signed`].
 pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signature, Denial> {
-    // A value that is not text is replaced and not left out, so that it cannot be added to a signed header.
+    // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
+    // to a signed header without breaking the signature.
     let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
     let headers: Vec<_> =
         head.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
@@ -72,7 +73,7 @@ pub(super) fn session<'a>(
     headers: &'a HeaderMap,
     store: Option<&Arc<Store>>,
 ) -> Result<Option<&'a str>, Problem> {
-    // The cookies of other programs on the same host may hold any bytes.
+    // The header is split as bytes, because the cookies of other programs on the same host need not be UTF-8.
     let all = headers.get_all(header::COOKIE).into_iter();
     let all = all.flat_map(|cookies| cookies.as_bytes().split(|byte| *byte == b';'));
     let mut ours = all.filter_map(|cookie| {

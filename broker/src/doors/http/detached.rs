@@ -31,7 +31,8 @@ pub(super) async fn send(
         let piece = tokio::select! {
             biased;
             piece = pieces.next() => piece,
-            // The client has nothing more to say, so whatever the socket reports is the end.
+            // No further request is expected. So any result of a read ends the connection: data, end of file or an
+            // error.
             read = socket.read(&mut input) => return read.map(drop),
         };
         let Some(piece) = piece.transpose().map_err(io::Error::other)? else { break };

@@ -27,7 +27,7 @@ const CFS_PERIOD_US: f64 = 100_000.0;
 /// One series of each container.
 #[derive(Clone, Copy)]
 pub(super) struct Row {
-    /// The name. That of a counter ends in `_total`.
+    /// The name of the metric. The name of a counter ends in `_total`.
     pub(super) name: &'static str,
     pub(super) help: &'static str,
     /// The scheme to which the name belongs, or `None` for both.
@@ -188,7 +188,7 @@ impl Row {
 /// The levels of a container's topics that name its producer and the container itself.
 pub(super) type Name = (String, String);
 
-/// Returns the container that a topic belongs to, and the [`Row::source`] that the topic is.
+/// Returns the container that a topic belongs to, and the topic's [`Row::source`].
 pub(super) fn container_of(topic: &str) -> Option<(Name, &str)> {
     let mut levels = topic.split('/').skip(2);
     let name = (levels.next()?.to_owned(), levels.next()?.to_owned());

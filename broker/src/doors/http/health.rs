@@ -55,7 +55,7 @@ pub(super) async fn ready(State(shared): State<Shared>) -> (StatusCode, String) 
         Some(obstacles) if shared.gate.is_open() => {
             (StatusCode::SERVICE_UNAVAILABLE, obstacles.join("\n"))
         }
-        // Everybody may ask, and an obstacle may name files and offsets.
+        // A closed broker hides the reasons. This route needs no credential, and a reason may name files and offsets.
         Some(_) => {
             let text = "not ready: /cluster and /debug/events say why, with a key or a login";
             (StatusCode::SERVICE_UNAVAILABLE, text.to_owned())

@@ -86,13 +86,14 @@ pub(crate) struct Lease {
 struct Held {
     /// The place that the connection got when it was accepted.
     first: Arc<Place>,
-    /// The place among those of known callers, once the connection has moved there.
+    /// The connection's slot in the pool for authenticated callers, once it has moved there.
     known: OnceLock<Arc<Place>>,
-    /// The place among those of clients of messages, once the connection has moved there.
+    /// The connection's slot in the pool for clients that send or receive messages, once it has moved there.
     messaging: OnceLock<Arc<Place>>,
     /// The place of the present request's body, if the body is long.
     long_body: Mutex<Option<Place>>,
-    /// The account whose limit of connections this one counts towards. A proxy may use it for several in turn.
+    /// The account whose connection limit this connection counts towards. The account can change, because a proxy may
+    /// use one connection for several accounts.
     counted: Mutex<Option<(String, CountedConnection)>>,
     is_stream: AtomicBool,
     /// Whether a request for messages has begun, and no byte of its answer was written yet.
@@ -124,11 +125,13 @@ impl Lease {
         Ok(())
     }
 
-    /// Exchanges the connection's place for one of `places`, if there is one, and keeps that in `kept`.
+    /// Moves the connection to a slot in `places`, and stores that slot in `kept`. Does nothing if no slot is
+    /// available.
     fn move_to(&self, places: &Arc<Places>, kept: &OnceLock<Arc<Place>>) {
         let Some(place) = places.take(self.from()) else { return };
         self.place().give_back();
-        // A connection that was evicted just now must end, because only a few evicted ones may be open.
+        // A connection that has just been evicted does not get the new slot. It must close, because only a few evicted
+        // connections may be open at a time.
         if !self.place().lost().is_cancelled() {
             place.serve(false);
             kept.get_or_init(|| Arc::new(place));

@@ -219,7 +219,8 @@ pub async fn serve(
         let (acceptor, door) = (acceptor.clone(), door.clone());
         connections.spawn(async move {
             let served = async {
-                // The state of a handshake is large. In a box, it is freed before the connection is served.
+                // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
+                // served.
                 let wait = limited::HEAD_WAIT;
                 let accepted =
                     Box::pin(acceptor.accept(socket, &place, &door.stopping, wait)).await?;
@@ -250,7 +251,7 @@ pub async fn converse(
 ) -> io::Result<()> {
     let router = door.plain.filter(|_| !is_tls).unwrap_or(door.router);
     let socket = LimitedConnection::new(tokio::io::join(reading, writing), place, is_tls);
-    // In a box, hyper's state is freed before a detached answer is sent.
+    // The future is boxed, so that hyper's memory is freed before a detached answer is sent.
     match Box::pin(answer_requests(socket, router, door.stopping)).await? {
         Some((socket, answer)) => detached::send(socket, answer).await,
         None => Ok(()),
@@ -290,7 +291,7 @@ async fn answer_requests<S: AsyncRead + AsyncWrite + Unpin>(
         if stopped.as_mut().poll(context).is_ready() {
             Pin::new(&mut connection).graceful_shutdown();
         }
-        // Handlers run within this call, so an unsent answer needs no wake-up of its own.
+        // `unsent` needs no waker. Handlers set it only during this poll, and it is checked directly afterwards.
         match Pin::new(&mut connection).poll(context) {
             Poll::Pending if unsent.lock().is_some() => Poll::Ready(Ok(())),
             polled => polled,

@@ -226,7 +226,8 @@ impl Batches {
         let has_key = !record.key.is_empty() || extras.header(EMPTY_KEY).is_some();
         put_nullable(bytes, has_key.then_some(record.key));
         put_nullable(bytes, (!extras.has_null_payload()).then_some(record.payload));
-        // A record may have been read through a pattern before it was written to this topic.
+        // A stored `TOPIC_HEADER` is dropped if a new one is added. A record can have one if a client read it through a
+        // pattern and then wrote it to this topic.
         let is_shown = |name: &str| name != EMPTY_KEY && !(names_topic && name == TOPIC_HEADER);
         let headers = || extras.headers().filter(|(name, _)| is_shown(name));
         put_length(bytes, headers().count() + usize::from(names_topic));

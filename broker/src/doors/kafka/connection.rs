@@ -40,7 +40,8 @@ const ITEM_BYTES: usize = 512;
 const LAST_WORK: Duration = Duration::from_secs(1);
 
 enum Work {
-    /// Records that are on their way, the beginning of their response, and whether the client expects it.
+    /// A Produce request whose records are being stored, the beginning of its response, and whether the client expects
+    /// a response.
     Produced(Produced, Out, bool),
     /// Any other request, with its share of the door's memory if it is large.
     Other(Bytes, Option<OwnedSemaphorePermit>),

@@ -65,7 +65,8 @@ impl Coordinator {
         if before != (group.generation, group.phase) {
             self.changed.notify_waiters();
         }
-        // A group that has just lost its members is kept for the next request, which would load the saved ones again.
+        // A group that has just lost its last member stays in memory. Otherwise the next request would load the old
+        // members from the saved state.
         if had_members || !group.members.is_empty() {
             term.groups.insert(id, group);
         }

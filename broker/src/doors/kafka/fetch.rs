@@ -24,13 +24,14 @@ use super::wire::Out;
 /// The size of the records in a response, in bytes. One record more may be added.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The same while other connections use all memory for large responses.
+/// The limit that replaces `BYTES_MAX` while other connections use all the memory for large responses.
 const BYTES_MIN: usize = 64 << 10;
 
 /// The number of partitions of patterns for which a connection remembers how far it has searched.
 const SEARCHED_MAX: usize = 4096;
 
-/// The pause before a response is built again, for each partition of the request, and if it had too few records.
+/// The two parts of the pause before a response is built again. The first applies once for each partition of the
+/// request. The second is added if the response had some records, but too few.
 const PAUSE_A_PARTITION: Duration = Duration::from_micros(10);
 const PAUSE_FOR_MORE: Duration = Duration::from_millis(20);
 
@@ -41,7 +42,8 @@ const EARLIEST: i64 = -2;
 /// What a connection remembers between two fetches.
 #[derive(Default)]
 pub(super) struct Fetching {
-    /// For a pattern and a partition: a client's position, and the offset up to which no record follows it.
+    /// For each pattern and partition, the range of offsets that is known to have no matching record. The range begins
+    /// at the client's position.
     searched: HashMap<(Pattern, PartitionId), (Offset, Offset)>,
 }
 
@@ -101,11 +103,11 @@ impl Fetching {
             out.bytes.shrink_to(BYTES_MIN);
             let pause = if round.records > 0 { PAUSE_FOR_MORE } else { Duration::ZERO };
             let pause = pause + PAUSE_A_PARTITION * items as u32;
-            // The timer cannot wait for less than a millisecond.
+            // A pause of less than a millisecond is skipped, because the timer cannot wait so briefly.
             if pause.as_millis() > 0 {
                 sleep_until(until.min(Instant::now() + pause)).await;
             }
-            // The response is built again in any case.
+            // The result is ignored, because the response is built again after a commit, a timeout or a shutdown alike.
             let _ = stopping.run_until_cancelled(timeout_at(until, commits.changed())).await;
         }
     }
@@ -162,7 +164,8 @@ impl Fetching {
         let out_of_range = || Refusal::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
         if offset > partition.end {
-            // The client may have read from a broker whose copy is ahead of this one.
+            // This broker catches up with the log before it refuses the offset. The client may have got the offset from
+            // a broker whose replica is further ahead.
             access.before_comparing().await?;
             if access.ends().get(id.0 as usize).is_none_or(|end| offset > *end) {
                 return Err(out_of_range());
@@ -171,7 +174,8 @@ impl Fetching {
         let is_pattern = pattern.as_literal().is_none();
         let searched = self.searched.get(&(pattern.clone(), id)).filter(|it| it.0 == offset);
         let from = searched.map_or(offset, |it| it.1);
-        // The extent of a pattern costs a visit to each of its topics, so it is asked for only if records may be lost.
+        // For a pattern, the bounds of the whole partition are used unless retention may have deleted wanted records.
+        // Computing the exact extent would visit every matching topic.
         let extent = if is_pattern && from >= partition.start {
             access.check_reading(std::slice::from_ref(pattern))?;
             Extent { start: partition.start, end: partition.end, lost_before: Offset(0) }
@@ -215,7 +219,7 @@ impl Fetching {
 
 /// Answers ListOffsets.
 pub(super) async fn list_offsets(client: &Client, topics: Topics<'_, (i32, i64)>, out: &mut Out) {
-    // An outdated end would make a new consumer begin too early.
+    // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
     client.access.before_reading(None).await;
     let partitions = client.access.partitions();
     out.throttle(2).count(topics.len());

@@ -86,7 +86,7 @@ impl Client {
             if let Some(found) = self.with_group(id, &mut look)? {
                 return Ok(found);
             }
-            // The group is looked at again in either case.
+            // The result is ignored, because the group is checked again after both a change and a timeout.
             let _ = timeout(TICK, changed).await;
         }
     }
@@ -112,7 +112,8 @@ impl Client {
         }
     }
 
-    /// Keeps a state from expiring. Consumers of a quiet topic commit nothing.
+    /// Saves a state again once half of its lifetime has passed. Otherwise it could expire while in use, because the
+    /// consumers of an idle topic commit no offsets.
     async fn renew(&self, saved: &Saved) -> Result<(), StoreError> {
         let is_old = |state: &ClientState| {
             state.has_expired(self.now_ms().cast_unsigned().saturating_add(state.keep_ms / 2))
@@ -146,7 +147,8 @@ pub(super) fn find_coordinator(client: &Client, is_transactional: bool, out: &mu
     };
 }
 
-/// Removes a new member whose connection ends before it has learnt its id. Nobody would read its partitions.
+/// A guard that removes a new member if its connection ends before it has received its id. Otherwise the member would
+/// be assigned partitions that nobody reads.
 struct Newcomer<'a>(&'a Client, Option<Who<'a>>);
 
 impl Drop for Newcomer<'_> {
@@ -268,7 +270,7 @@ pub(super) async fn heartbeat(client: &Client, who: Who<'_>, out: &mut Out) {
         let states = [client.saved(MEMBERS, who.group)?, client.saved(OFFSETS, who.group)?];
         client.with_group(who.group, |group, now_ms| group.heartbeat(who, now_ms))?;
         for saved in &states {
-            // The next heartbeat tries again.
+            // A failure is ignored, because the next heartbeat tries again.
             let _ = client.renew(saved).await;
         }
         Ok(())

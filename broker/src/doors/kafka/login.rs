@@ -76,7 +76,8 @@ pub(super) async fn admit(
                 let admitted = plain(common, from, token).await;
                 match &admitted {
                     Ok(_) => out.i16(NONE).nullable_string(None),
-                    // Clients give up after a failed login, but try again if the connection is only closed.
+                    // A temporary refusal closes the connection without a reply. Clients then try again, whereas they
+                    // give up after a failed login.
                     Err(denial @ (Denial::Unavailable(_) | Denial::TooMany { .. })) => {
                         return Err(refused(denial.clone()));
                     }

@@ -62,7 +62,8 @@ fn put_level(name: &mut String, level: &str) {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
     let like_wildcard = WILDCARDS.iter().any(|(_, spelled)| *spelled == level);
     for (at, byte) in level.bytes().enumerate() {
-        // An escape that follows begins with `_`, so it could complete the form of an escape too.
+        // An underscore must be escaped if the output would otherwise read as `_xHH_`. Any byte that is not plain
+        // supplies the final `_`, because it is either `_` or becomes an escape that begins with `_`.
         let like_escape = || match level.as_bytes()[at..] {
             [_, b'x', high, low, next, ..] => {
                 high.is_ascii_hexdigit() && low.is_ascii_hexdigit() && !is_plain(&next)

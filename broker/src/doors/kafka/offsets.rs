@@ -86,7 +86,7 @@ async fn store(client: &Client, who: Who<'_>, new: Offsets) -> Result<(), Code> 
     let new = ClientState { value, keep_ms: client.offsets_keep_ms(), ..ClientState::default() };
     match saved.replace(old.as_deref(), Some(new)).await {
         Ok(true) => Ok(()),
-        // Only another coordinator can have changed the offsets.
+        // The saved offsets have changed since they were read. Only another coordinator can have done that.
         Ok(false) => Err(NOT_COORDINATOR),
         Err(error) => Err(code::of_group(&error)),
     }

@@ -38,7 +38,7 @@ const BATCH_COST: usize = 400;
 /// Kafka's sequence numbers begin again at 0 after this many records.
 const LAP: u64 = 1 << 31;
 
-/// The records of one partition of a request, among all that the request has added to that partition.
+/// The position of one Kafka batch among all the records that its request has added to a partition.
 struct Added {
     partition: PartitionId,
     first: u32,
@@ -216,8 +216,9 @@ impl Produced {
     }
 }
 
-/// Checks that records before a batch are really missing. A leader that was replaced may not know them, and a client
-/// gives up if its oldest batch is out of order. `is_current` remembers whether this broker has caught up with the log.
+/// Checks that records before a batch are really missing, and returns a retriable error otherwise. A replaced leader
+/// may report a gap that does not exist, and a client gives up if its oldest batch is out of order. `is_current` caches
+/// whether this broker has caught up with the log.
 async fn confirm_gap(
     client: &Client,
     added: &Added,
@@ -245,7 +246,8 @@ fn base_offset(added: &Added, placed: Option<&Result<Placed, Refusal>>) -> Resul
             format!("the sequence number {} must come first", next.saturating_sub(1) % LAP),
         )),
         (Some(Outcome::Stored(offset)), _) => Ok(offset.0.cast_signed()),
-        // The producer has left no gap, so a forgotten number is a stored one. Clients take this code as a success.
+        // The sequence number is older than the partition remembers. Gaps are refused, so the batch must have been
+        // stored. Clients treat this code as a success.
         (Some(Outcome::TooOld(_)), _) => {
             Err(Refusal::new(DUPLICATE_SEQUENCE_NUMBER, "the batch was stored before"))
         }

@@ -73,7 +73,8 @@ pub(super) async fn metadata(
     }
     out.since(2).string(&client.door.common.store.cluster_name());
     out.since(1).i32(client.coordinator().map_or(client.me(), |node| node.id));
-    // This broker stands in for a leader that is not known or not reachable, because it accepts all requests.
+    // This broker names itself as the leader if the real one is unknown or unreachable. That works because every broker
+    // accepts requests for every partition.
     let leaders = client.access.partitions().into_iter().map(|partition| {
         let leader = partition.leader.map(node_id);
         leader.filter(|id| nodes.iter().any(|node| node.id == *id)).unwrap_or(client.me())

@@ -70,7 +70,8 @@ fn snappy(packed: &[u8], bytes_max: usize, plain: &mut Vec<u8>) -> io::Result<us
         let block = if framed.is_some() { blocks.bytes() } else { blocks.take(packed.len()) };
         let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;
         let (start, length) = (plain.len(), snap::raw::decompress_len(block)?);
-        // Three bytes of snappy stand for at most 64, so a block cannot reserve memory that it does not fill.
+        // An impossible length is refused before memory is allocated for it. Three bytes of snappy expand to at most
+        // 64, which is a factor of less than 22.
         if length / 22 > block.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -91,7 +91,8 @@ impl Answers {
     /// Processes the queued work until the queue is closed, or the client sends QUIT or disconnects.
     pub(super) async fn run(mut self, queue: mpsc::Receiver<Queued>) -> io::Result<()> {
         let answered = self.answer_all(queue).await;
-        // If the broker ends the connection, the worker may be alive and finish its messages through another one.
+        // The worker's messages are not returned to their queues if the broker itself ends the connection. The worker
+        // may be alive, and can finish them on another connection.
         let is_kept = answered.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
             || self.door.store.stopping().is_cancelled()
             || self.place.lost().is_cancelled()
@@ -222,7 +223,8 @@ impl Answers {
         Ok(Then::GoOn)
     }
 
-    /// Answers the DONEs that were gathered. The box keeps the task of every other client small.
+    /// Answers the DONEs that were gathered. The future is boxed, so that it does not enlarge the task of every
+    /// connection.
     async fn finish(&mut self, next: &[u8]) {
         let refused = Box::pin(self.worker.finish(next, &mut self.out)).await;
         self.door.store.stats().commands_refused.inc_by(refused);

@@ -70,7 +70,7 @@ pub(super) struct Intake {
     // The cached result of checking whether the cluster accepts records with headers, a null key or a null payload. A
     // failed check can take seconds, so an error is cached too, but only until the next read from the socket.
     headers_allowed: Option<Result<(), WireError>>,
-    // The same for messages of queues.
+    // The cached result of checking whether the cluster accepts queue messages. It works like `headers_allowed`.
     queues_allowed: Option<Result<(), WireError>>,
     run: RunBuilder,
     place: Arc<Place>,
@@ -238,8 +238,8 @@ impl Intake {
         }
     }
 
-    /// Whether a record of this topic may have to wait until the cluster allows queues. One byte decides for nearly all
-    /// topics.
+    /// Whether a record of this topic may have to wait until the cluster allows queues. For speed, only the topic's
+    /// first byte is checked.
     #[inline]
     fn may_wait(&self, topic: &str) -> bool {
         topic.as_bytes().first() == Some(&b'$') && !matches!(self.queues_allowed, Some(Ok(())))
@@ -290,8 +290,8 @@ impl Intake {
         if quits { Err(Ended) } else { Ok(()) }
     }
 
-    /// Makes sure that the cluster can store a message of a queue, or else a record with headers. The inner error is
-    /// the reply to that record.
+    /// Makes sure that the cluster can store a queue message (if `is_message`) or a record with headers (otherwise).
+    /// The inner error is the reply to that record.
     async fn allow(
         &mut self,
         topic: &str,

@@ -167,14 +167,14 @@ async fn converse_on(
     (place, in_lobby): (Place, Option<Place>),
 ) -> io::Result<()> {
     let place = Arc::new(place);
-    // In a box, the state of a handshake and a login is freed when they are over.
+    // The future is boxed, so that the memory of the handshake and the login is freed when they are over.
     let entering = Box::pin(enter(socket, acceptor, &door, &place));
     let entered = match in_lobby {
         Some(in_lobby) => in_lobby.lost().run_until_cancelled(entering).await.unwrap_or(Ok(None)),
         None => entering.await,
     };
     let Some(client) = entered? else { return Ok(()) };
-    // The box keeps the task of a stranger small.
+    // The future is boxed, so that its memory is allocated only for a client that was admitted.
     Box::pin(serve_client(client, door, place)).await
 }
 

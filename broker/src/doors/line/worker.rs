@@ -27,7 +27,7 @@ use crate::places::Place;
 /// The reason in the history of a message whose worker has left.
 const LEFT: &str = "the worker closed its connection";
 
-/// What one connection has to do with queues.
+/// The state of one connection as a worker of queues.
 pub(super) struct Worker {
     store: Access,
     unread: Arc<Unread>,
@@ -173,7 +173,8 @@ impl Worker {
             }
             Ok(())
         };
-        // The memory of an evicted connection counts as free, so the connection must not wait for its client.
+        // Writing stops as soon as the connection is evicted, because the budget already counts the answer's memory as
+        // free.
         tokio::select! {
             biased;
             written = writing => written,
@@ -249,13 +250,14 @@ impl Worker {
         refusals
     }
 
-    /// Returns the messages that the client still holds.
+    /// Gives the messages that the client still holds back to their queues.
     pub(super) async fn leave(&mut self) {
         for (queue, receipts) in std::mem::take(&mut self.held).into_queues() {
             let queue = self.store.queue(queue);
             for receipts in receipts.chunks(RECEIVE_MAX as usize) {
                 if let Err(error) = queue.give_back(receipts, 0, LEFT).await {
-                    // The messages come back after their timeout. Further requests could take seconds each.
+                    // The first failure ends the loop, because further requests could take seconds each. The remaining
+                    // messages come back after their visibility timeout.
                     tracing::debug!(%error, "the messages of a worker that has left are not returned");
                     return;
                 }

@@ -83,7 +83,7 @@ struct Connection {
 /// When the client has left without DISCONNECT, was refused, or has broken the protocol.
 pub async fn converse(link: Link, door: Arc<MqttDoor>) -> io::Result<()> {
     let store = door.common.store.clone();
-    // In boxes, the states of the beginning and of the end take no memory while the connection is idle.
+    // The futures that open and close the connection are boxed, so that they take no memory while it is idle.
     let opening = Box::pin(store.stopping().run_until_cancelled(Connection::open(link, door)));
     let Some(mut connection) = opening.await.transpose()? else { return Ok(()) };
     let end = connection.run().await;
@@ -176,11 +176,11 @@ impl Connection {
                 self.groups.iter_mut().for_each(|group| group.is_due = true);
             }
             let has_read = frame.is_some();
-            // In a box, the state of a turn takes no memory while the connection is idle.
+            // The future of a turn is boxed, so that it takes no memory while the connection is idle.
             if let Err(end) = Box::pin(self.turn(frame)).await {
                 return end;
             }
-            // The time that the broker has needed does not count as silence.
+            // The time that the broker has spent on this turn does not count towards the client's keep-alive timeout.
             heard = if has_read { Instant::now() } else { heard + now.elapsed() };
         }
     }
@@ -250,7 +250,8 @@ impl Connection {
                 deliverer.acknowledge(session, (peer, &mut output.bytes), (kind, id, reason))
             }
             Packet::Subscribe { id, subscription_id, filters } => {
-                // A subscription begins after every message that was acknowledged, or that this client has sent.
+                // The broker first stores this client's pending messages and catches up with the log. The subscription
+                // must begin after those messages, and after every message that was acknowledged.
                 if !std::mem::replace(has_ends, true) || !inbox.is_empty() {
                     self.store().await?;
                     self.access.before_comparing().await?;
@@ -260,7 +261,8 @@ impl Connection {
                     results.push(self.subscribe(filter, options, subscription_id)?);
                     consume_budget().await;
                 }
-                // A new group begins at the end of the log, which must be before the client's next message.
+                // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
+                // would miss the client's next message if it were created later.
                 self.step_all().await?;
                 self.peer.ack_filters(&mut self.output.bytes, SUBACK, id, &results);
             }
@@ -278,7 +280,7 @@ impl Connection {
                 .into());
             }
             Packet::Disconnect { reason, expiry } => {
-                // The messages before this packet are stored while the session is still saved as before.
+                // The pending messages are stored first, while the session still has its old expiry interval.
                 let stored = self.store().await;
                 self.held.keep_ms =
                     expiry.map_or(self.held.keep_ms, |it| opening::keep_ms(&self.access, it));
@@ -320,7 +322,7 @@ impl Connection {
             if subscription.is_no_local() {
                 return Err(Reason::protocol("a shared subscription cannot have No Local"));
             }
-            // A message may go to a second member, so QoS 2 cannot be granted.
+            // QoS 2 is lowered to 1, because a shared subscription may deliver a message again to another member.
             subscription.options -= subscription.qos() / 2;
             self.groups.extend(is_new.then(|| Membership::new(&self.access, filter, pattern)));
         } else {
@@ -426,7 +428,8 @@ impl Connection {
         if !self.session.must_save {
             self.safe_bytes = self.output.bytes.len();
         }
-        // The client's last packets may have arrived before the event that ends the connection.
+        // Packets that have already arrived are processed before the connection ends. One of them may be the client's
+        // DISCONNECT.
         for _ in 0..LAST_READS {
             let is_open = matches!(end, End::Broken(_) | End::Ended(_));
             let frame = is_open.then(|| unconstrained(self.input.next()).now_or_never()).flatten();
@@ -435,7 +438,7 @@ impl Connection {
         }
         let presence = if self.held.keep_ms > 0 { Presence::Away } else { Presence::Left };
         for nth in 0..self.groups.len() {
-            // After a failure, the other members notice that this connection has ended.
+            // A failure is ignored, because the other members notice by themselves that this connection has ended.
             let _ = self.step(nth, presence).await;
         }
         self.note_positions();
@@ -452,7 +455,7 @@ impl Connection {
             peer.disconnect(&mut output.bytes, reason);
         }
         let wait = if matches!(end, End::Refused(_)) { FAREWELL_REFUSED } else { FAREWELL };
-        // A client that has left, or does not read, cannot be told.
+        // Errors are ignored, because the last packets cannot reach a client that has left or does not read.
         let _ = timeout(wait, async { output.close().await.and(input.discard().await) }).await;
         match end {
             End::Left(_) | End::Ended(_) => Ok(()),

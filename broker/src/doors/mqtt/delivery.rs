@@ -69,7 +69,7 @@ impl Deliverer {
         out: &mut Vec<u8>,
     ) -> Self {
         let mut this = Self::default();
-        // The group has given the messages of a shared subscription to other members.
+        // The in-flight messages of shared subscriptions are not sent again, because their group reassigns them.
         session.sent.retain(|sent| {
             !matches!(sent.delivery, Some(Delivery { source: Source::Shared(_), .. }))
         });
@@ -180,7 +180,7 @@ impl Deliverer {
             });
             self.listed = VecDeque::new();
         }
-        // One pattern is searched in a call, because a search may visit every topic.
+        // Each call handles only one filter, because a search may visit every topic.
         let Some(filter) = self.owed.pop_first() else { return };
         let subscription = session.subscriptions.get(&filter);
         let owed = subscription.and_then(|it| it.owed.as_ref());

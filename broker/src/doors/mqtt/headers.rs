@@ -88,7 +88,7 @@ fn number(bytes: &[u8]) -> Option<u32> {
 /// Whether the message has expired, if it was stored `age_us` microseconds ago.
 pub(super) fn has_expired(extras: Extras<'_>, age_us: u64) -> bool {
     let seconds = extras.header(PROPERTIES[1].1).and_then(number);
-    // With 0 seconds, a message still reaches the subscribers that are connected.
+    // An expiry interval of 0 counts as one second, so that the message still reaches the connected subscribers.
     seconds.is_some_and(|seconds| age_us >= u64::from(seconds.max(1)) * 1_000_000)
 }
 

@@ -58,7 +58,7 @@ impl Held {
                 watch.changed().await;
             }
         };
-        // The session is taken in either case.
+        // A timeout is ignored. The session is taken over even if the other connection has not released it.
         let _ = timeout(RELEASE_WAIT, released).await;
         let mut has_stored_will = false;
         for _ in 0..TRIES {
@@ -78,7 +78,8 @@ impl Held {
                 ..ClientState::default()
             };
             if present.is_some() {
-                // The session may name records that this broker's copy does not have yet.
+                // This broker catches up with the log, because the session may refer to records that its replica does
+                // not have yet.
                 access.before_comparing().await?;
             }
             // A client that comes back within the delay of its will, and keeps its session, withdraws the will.
@@ -127,7 +128,8 @@ impl Held {
         keeps_will: bool,
     ) -> Result<bool, Reason> {
         if keeps_will && self.state()?.will.is_some() {
-            // This broker may have been cut off, and the client may be online at another one by now.
+            // The saved state is refreshed before the will is published. This broker may have been cut off from the
+            // cluster, and the client may have reconnected to another one.
             access.refresh_states().await?;
         }
         let old = self.state()?;
@@ -143,7 +145,8 @@ impl Held {
             Some(session) if self.replace(&old, Some(with(session, &released))).await.is_ok() => {
                 Ok(true)
             }
-            // Without room for a larger session, the will must still be withdrawn.
+            // If no new session is saved, for example for lack of space, the old one is released. The change to the
+            // will must be saved in any case.
             _ => self.replace(&old, Some(released)).await.map(|()| false),
         }
     }

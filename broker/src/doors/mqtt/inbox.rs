@@ -49,7 +49,7 @@ pub(super) struct Publisher<'a> {
     pub(super) session: &'a mut Session,
     pub(super) subscriptions: &'a Subscriptions,
     pub(super) is_v5: bool,
-    /// Whether another connection may repeat the messages of this one, or this one those of another.
+    /// Whether the session spans several connections, so that the client may repeat a message on a different one.
     pub(super) is_lasting: bool,
 }
 

@@ -18,7 +18,7 @@ const WINDOW_MAX: usize = 256;
 /// The maximum number of topic aliases in each direction.
 pub(super) const ALIASES_MAX: u32 = 64;
 
-/// What a client has said about itself.
+/// The protocol version and the limits that a client has declared in CONNECT.
 pub(super) struct Peer {
     pub(super) is_v5: bool,
     pub(super) is_bridge: bool,

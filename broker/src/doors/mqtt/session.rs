@@ -18,7 +18,8 @@ pub(super) fn in_log((partition, offset): Position) -> (PartitionId, Offset) {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Session {
-    /// The subscriptions, by their topic filters. They are boxed, because the map reserves room for eleven.
+    /// The subscriptions, by their topic filters. They are boxed, because a `BTreeMap` node always allocates room for
+    /// eleven values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) subscriptions: BTreeMap<String, Box<Subscription>>,
     /// For each partition, the first offset that was not sent or skipped.
@@ -57,7 +58,7 @@ pub(super) struct Subscription {
     pub(super) owed: Option<Owed>,
 }
 
-/// A part of the log.
+/// The range of the log whose retained or newest records must still be sent to a subscription.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Owed {
     /// The first position. Positions are ordered by partition, and then by offset.

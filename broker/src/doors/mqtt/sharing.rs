@@ -52,7 +52,7 @@ pub(super) struct Member {
     pub(super) assigned: Vec<Position>,
 }
 
-/// What a member does to itself in a group.
+/// The status that a member sets for itself when it updates its group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Connected,
@@ -103,7 +103,7 @@ pub(super) struct Membership {
     records: Watch,
     /// The assigned records that were passed on for delivery.
     taken: HashSet<Position>,
-    /// For each partition, the offset up to which no record follows the group's position.
+    /// For each partition, the offset up to which the log was searched without finding a new record for the group.
     searched: Vec<u64>,
 }
 
@@ -165,12 +165,13 @@ impl Membership {
                 .collect();
             let ends = access.ends();
             if new.iter().any(|(partition, offset)| *offset >= ends[*partition as usize].0) {
-                // A member at another broker has assigned records that this broker's copy does not have yet.
+                // This broker catches up with the log. A member at another broker has assigned records that the local
+                // replica does not have yet.
                 access.before_comparing().await?;
             }
             return Ok(new);
         }
-        // A member that stays tries again in its next turn.
+        // All attempts have failed. That is not an error for a connected member, which tries again in its next turn.
         let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
         (presence == Presence::Connected).then(Vec::new).ok_or_else(busy)
     }
@@ -220,7 +221,7 @@ impl Membership {
             group.returned.pop_front();
         }
         let (filter, count) = (access.filter(&self.pattern)?, self.searched.len());
-        // The first partition could otherwise take all room for as long as it has records.
+        // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others.
         let first = rand::random_range(0..count);
         for nth in (0..count).map(|nth| (first + nth) % count) {
             let (from, mut is_found) = (Offset(group.next[nth].max(self.searched[nth])), false);

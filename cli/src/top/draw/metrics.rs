@@ -18,7 +18,7 @@ use crate::top::rows::Tone;
 
 const COLUMNS: &Columns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
 
-/// A curve connects samples that are up to this many intervals apart, and in any case up to the second number.
+/// A curve connects two samples if they are at most `GAP_INTERVALS` intervals or at most `GAP_MS_MIN` apart.
 const GAP_INTERVALS: u64 = 3;
 const GAP_MS_MIN: u64 = 10_000;
 

@@ -72,7 +72,7 @@ fn too_small(frame: &mut Frame<'_>) {
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let right = link(app, theme, usize::from(area.width) / 2);
-    // A warning matters more than the names of the other pages.
+    // Page names are dropped until the right side fits, because a warning there matters more.
     let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
     let left = (1..=PAGES.len()).rev().map(|named| pages(app, theme, area.width, named)).find(fits);
     let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));

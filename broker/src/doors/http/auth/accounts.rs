@@ -247,7 +247,8 @@ pub(crate) async fn link(
     let name = username.as_deref().or(store.caller().account_name()).unwrap_or(ROOT);
     let url = shared.config.public_url.clone().unwrap_or_else(|| {
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        // Commands use TLS whenever they have the secret, but a browser does not trust the cluster's own authority.
+        // The link uses https only if TLS is required or the user has supplied a certificate. Commands use TLS whenever
+        // they have the secret, but a browser does not trust the cluster's own certificate authority.
         let is_for_browsers = shared.config.requires_tls || shared.config.has_own_certificate;
         let scheme = if lease.is_tls && is_for_browsers { "https" } else { "http" };
         format!("{scheme}://{}", host.unwrap_or("localhost"))

@@ -1,4 +1,4 @@
-//! The samples of one request by series, and what was refused of them.
+//! Groups the samples of one request by series, and records which samples were refused.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -31,7 +31,8 @@ const INTERVAL_MS_FIRST: u64 = 60_000;
 /// A longer time between two samples is a pause, and not an interval.
 const INTERVAL_MS_MAX: u64 = 300_000;
 
-/// The number of deltas that a total names. The collector of OpenTelemetry has up to ten requests under way.
+/// The number of recent delta ids that are stored with a total, to detect repeated deltas. The OpenTelemetry collector
+/// has up to ten requests in flight.
 const DELTAS_KEPT: usize = 12;
 
 /// The number of refused metrics that an answer names for each reason, and the maximum length of each name.
@@ -101,7 +102,8 @@ impl Batch {
             let reason = "their time is missing, or over a day ahead of the broker's clock";
             self.refusals.add(reason, family.name, [point.number]);
         }
-        // A refused series counts too, because it takes as long to check.
+        // The labels count towards the size limit even if the series is refused, because checking them takes the same
+        // time.
         self.bytes += labels.len();
         match Series::new(family, labels) {
             Ok(_) if samples.is_empty() => self.bytes += series::DESCRIPTION_BYTES_MAX,
@@ -245,9 +247,11 @@ impl Points {
         self.samples.len() * self.series.record_bytes()
     }
 
-    /// Appends the payloads to `out`, and returns where each is. Their interval follows a longer gap at once and a
-    /// shorter one slowly, because readers wait that long for the next sample, and a sender that ends sends its last
-    /// sample early.
+    /// Appends the payloads to `out`, and returns the byte range of each.
+    ///
+    /// Each payload has an interval, which tells readers how long to wait for the next sample. The interval grows at
+    /// once after a longer gap between samples. It shrinks slowly after a shorter gap, because a sender that shuts down
+    /// sends its last sample early.
     pub(super) fn put_payloads(&self, out: &mut Vec<u8>) -> impl Iterator<Item = Range<usize>> {
         let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
         let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
@@ -266,7 +270,7 @@ impl Points {
                 deltas.push(id);
                 deltas.drain(..deltas.len().saturating_sub(DELTAS_KEPT));
                 let ids: Vec<_> = deltas.iter().map(|id| format!("{id:x}")).collect();
-                // The field comes first, because a label may have the same name.
+                // `deltas` is inserted as the first field, so that it is not confused with a label of the same name.
                 let field = format!("\"deltas\":\"{}\",", ids.join(" "));
                 out.splice(start + 1..start + 1, field.into_bytes());
             }

@@ -54,10 +54,11 @@ const PART_BYTES: usize = 4 << 20;
 /// The state that all senders share.
 pub(super) struct Ingest {
     turns: Arc<Semaphore>,
-    /// Held while new series are counted and stored. Other brokers may exceed a limit by what they store at that
-    /// moment.
+    /// The lock that is held while new series are counted and stored. It covers only this broker, so brokers that
+    /// create series at the same time can exceed a limit.
     creating: Mutex<()>,
-    /// Held while deltas are added to their totals. So the deltas of one series must be sent to one broker at a time.
+    /// The lock that is held while deltas are added to their totals. It covers only this broker, so the deltas of one
+    /// series must be sent to one broker at a time.
     adding: Mutex<()>,
     series_max: usize,
     source_series_max: usize,
@@ -186,7 +187,7 @@ fn too_large() -> Problem {
 /// Decodes a request in Protocol Buffers, unless it would take too much memory. Its metrics stay encoded, and are
 /// decoded one at a time. That is faster, because their memory is used again while it is in the cache.
 fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
-    // A field has at least two bytes.
+    // The fields of a short body are not counted. Each takes at least two bytes, so they cannot exceed the limit.
     if bytes.len() > 2 * FIELDS_MAX && fields(&bytes, NESTING_MAX) > FIELDS_MAX {
         Err(too_large())
     } else {
@@ -198,7 +199,8 @@ fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {
     M::decode(bytes).map_err(|error| Problem::nonsense(error.to_string()))
 }
 
-/// Returns an upper bound for the number of messages and strings. A string may count as a message with fields.
+/// Returns an upper bound for the number of messages and strings. The encoding does not distinguish the two, so the
+/// content of a string may be counted as nested fields.
 fn fields(mut bytes: &[u8], depth: usize) -> usize {
     let mut count = 0;
     while depth > 0

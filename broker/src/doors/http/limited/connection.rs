@@ -37,8 +37,8 @@ pub(crate) struct LimitedConnection<S> {
 
 /// Accepts the next connection, and reserves one of the limited connection slots (`places`) for it.
 pub(crate) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> (TcpStream, Place) {
-    // Earlier connections get a chance to read their requests. Otherwise, a crowd that connects at once would evict its
-    // own first members.
+    // Yielding lets earlier connections read their requests. Otherwise, in a burst of connections, the later ones would
+    // evict the earlier ones.
     tokio::task::yield_now().await;
     // After an error, axum's own `accept` waits a little and tries again.
     let (socket, peer) = Listener::accept(listener).await;

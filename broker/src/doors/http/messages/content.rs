@@ -109,7 +109,7 @@ impl Content {
 pub(super) fn object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     match body.trim_ascii() {
         b"" => parse(b"{}"),
-        // serde would also read the fields of a struct from an array.
+        // The opening brace is checked here, because serde would also accept an array for a struct.
         body if body.starts_with(b"{") => parse(body),
         _ => Err(Problem::nonsense("send a JSON object: /docs lists its fields")),
     }

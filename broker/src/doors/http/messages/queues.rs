@@ -52,7 +52,7 @@ struct QueueChange {
     dead: Option<Option<QueueName>>,
 }
 
-/// Tells a field that is null from one that is left out.
+/// Deserializes a field that is present as `Some`, so that a null field differs from a missing one.
 fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
     T::deserialize(field).map(Some)
 }

@@ -83,7 +83,8 @@ fn positions(text: &str) -> Option<Start> {
     text.split(',').map(read).collect::<Option<_>>().map(Start::Positions)
 }
 
-/// Decides where a stream begins. A browser reconnects with its first query, so `Last-Event-ID` comes before that.
+/// Decides where a stream begins. `Last-Event-ID` takes precedence over the query, because a browser repeats its
+/// original query when it reconnects.
 fn start(asked: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start, Problem> {
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
         let wrong =
@@ -177,7 +178,8 @@ impl Streaming {
             match self.following.wait(turn).await {
                 Woken::Records => self.read(),
                 Woken::Silence => {
-                    // The read moves the id past the records of other topics, which retention may delete.
+                    // An idle stream reads too, to advance its event id past the records of other topics. Otherwise the
+                    // id could point to records that retention has deleted.
                     self.read();
                     self.say_time("alive");
                 }

@@ -28,7 +28,8 @@ impl NumberOrText {
 pub(super) struct Span(pub(super) u64);
 
 impl Span {
-    /// Returns the milliseconds for a setting of 32 bits. The store refuses the largest value, and names its limit.
+    /// Returns the milliseconds as a `u32`, or `u32::MAX` if they do not fit. The store refuses that value with an
+    /// error that states the limit.
     pub(super) fn short_ms(self) -> u32 {
         u32::try_from(self.0).unwrap_or(u32::MAX)
     }

@@ -31,7 +31,7 @@ const STATES: [&str; 2] = ["firing", "pending"];
 /// The label `job` of containers. Their `instance` is their producer.
 const CONTAINERS_JOB: &str = "containers";
 
-/// The interval of a sample that names none, and that of `info` records. Source: MONITORING.md.
+/// The assumed intervals of a sample that states no interval, and of `info` records. Source: MONITORING.md.
 const INTERVAL_MS: f64 = 1_000.0;
 const INFO_INTERVAL_MS: f64 = 60_000.0;
 
@@ -54,7 +54,7 @@ pub(super) struct Wanted<'a> {
     pub(super) deadline: Deadline<'a>,
 }
 
-/// A series.
+/// A series that matches a selector, with the topic that stores its samples.
 pub(super) struct Found {
     pub(super) labels: Labels,
     pub(super) kind: Kind,
@@ -71,9 +71,9 @@ pub(super) struct Found {
 /// How a record becomes a sample.
 #[derive(Clone)]
 pub(super) enum Origin {
-    /// By its field `value`.
+    /// The sample is the record's field `value`.
     Plain,
-    /// By a row of the table, and the container's newest `info` record.
+    /// The sample is computed as the `Row` describes. The second field is the container's newest `info` record.
     Container(&'static Row, Rc<Value>),
     /// The sample is 1 if the alert is in this state. Otherwise the series has ended.
     Alert(&'static str),
@@ -121,7 +121,8 @@ impl Found {
         self.labels.get(NAME).map_or("", String::as_str)
     }
 
-    /// Returns the name of the metric. That of a histogram has no ending.
+    /// Returns the name of the metric. For a histogram or a summary, the suffix `_bucket`, `_sum` or `_count` is
+    /// removed.
     pub(super) fn family(&self) -> &str {
         let endings = ["_bucket", "_sum", "_count"].into_iter();
         let mut endings = endings.filter(|_| matches!(self.kind, Kind::Histogram | Kind::Summary));
@@ -305,7 +306,8 @@ impl<'a> Catalog<'a> {
         if !self.accepts(NAME, ALERTS) {
             return Ok(());
         }
-        // An alert has records only when it changes, so an old one may still fire.
+        // Alerts are read however old their newest record is. An alert gets a record only when it changes, so it may
+        // still be firing.
         self.read(&self.topics("alerts/#")?, |catalog, record| {
             let alert = families::parse(record.payload, &mut 0);
             for state in STATES {

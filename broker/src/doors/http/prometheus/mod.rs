@@ -173,7 +173,7 @@ fn problem(error: Error) -> Problem {
     }
 }
 
-/// Passes an error of the store through the evaluator.
+/// Wraps an error of the store in the error type of the PromQL evaluator.
 fn of_store(error: impl Into<aklight_store::StoreError>) -> Error {
     Error::Source(Box::new(error.into()))
 }

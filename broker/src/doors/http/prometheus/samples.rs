@@ -20,12 +20,14 @@ use foldhash::fast::RandomState;
 use super::catalog::{Catalog, Found, Origin, SKEW_MS_MAX, Wanted};
 use super::{Deadline, of_store};
 
-/// A selector is read completely up to this many samples of one series, and of all together. The first is a day at 15
-/// seconds, and the second half an hour of 50 containers. Either takes about a tenth of a second.
+/// All samples of a selector are read if they are within these two limits: per series, and in total. The first limit is
+/// a day of samples at 15-second intervals. The second is half an hour of 50 containers. Reading either takes about a
+/// tenth of a second.
 const EXACT_PER_SERIES_MAX: i64 = 6_000;
 const EXACT_MAX: i64 = 100_000;
 
-/// The maximum number of moments at which the log is read otherwise. A day is read every five minutes.
+/// The maximum number of points in time at which the log is sampled if a selector exceeds the limits above. For a query
+/// over a day, that is one every five minutes.
 const MOMENTS_MAX: i64 = 300;
 
 /// The maximum number of samples that a query reads. They take 48 MB.
@@ -63,7 +65,7 @@ struct Group<'a, 'log> {
     log: &'a mut Log<'log>,
     selection: &'a Selection<'a>,
     found: &'a [Found],
-    /// The places in `found` by topic.
+    /// For each topic, the indexes of its series in `found`.
     places: HashMap<&'a str, Vec<usize>, RandomState>,
     samples: Vec<Vec<Sample>>,
     /// If it is not 0, only the last sample of each stretch of this length is kept.
@@ -106,7 +108,8 @@ impl Source for Log<'_> {
     }
 }
 
-/// Returns how far the clock of a series is ahead of the broker's, or 0 if the difference is no more than a delay.
+/// Returns how far the sender's clock is ahead of the broker's. Returns 0 if the difference is within `DELAY_MS`,
+/// because a normal delivery delay can explain that.
 fn skew_ms(found: &Found) -> i64 {
     let skew_ms = found.newest.map_or(0, |newest| newest.ms - found.received_ms);
     if skew_ms.abs() > DELAY_MS { skew_ms.clamp(-SKEW_MS_MAX, SKEW_MS_MAX) } else { 0 }
@@ -173,8 +176,8 @@ impl<'a, 'log> Group<'a, 'log> {
         self.places.keys().copied().collect()
     }
 
-    /// Uses the newest record of each topic that has no later one than the query's time. These topics are not read. A
-    /// record that came late may not have the newest sample.
+    /// Takes the sample in each topic's newest record, unless it is later than the query's time. Such a topic need not
+    /// be read from the log. A record that arrived late is not used, because it may not hold the newest sample.
     fn take_newest(&mut self) {
         let at_ms = self.selection.steps.last_ms();
         self.places.retain(|_, places| {
@@ -223,7 +226,8 @@ impl<'a, 'log> Group<'a, 'log> {
         span: Range<i64>,
         open: &mut Open<'_>,
     ) -> Result<bool, Error> {
-        // A moment before the selector's span gives the first step something to compare with.
+        // Samples from shortly before the selector's range are kept too, so that the first step has an earlier sample
+        // to compare with.
         let from_ms = self.selection.from_ms - 2 * self.spacing_ms;
         let mut look =
             |_, _, record: &Record<'_>| _ = self.take(record, from_ms) && open.remove(record.topic);
@@ -262,21 +266,22 @@ impl<'a, 'log> Group<'a, 'log> {
         Ok(())
     }
 
-    /// Reads one sample of each topic in the `window_ms` before the last step, and likewise at each multiple of the
-    /// spacing before that. Where a topic has no sample at several moments in a row, that whole time is read: its
-    /// samples may be rare, or have come late.
+    /// Samples the log at moments that are `spacing_ms` apart, counted back from the last step. For each moment, reads
+    /// one sample of each topic from the preceding `window_ms`. If a topic has no sample at several moments in a row,
+    /// that whole period is read, because its samples may be rare or may have arrived late.
     fn read_moments(&mut self, window_ms: i64) -> Result<(), Error> {
         let (Selection { steps, from_ms, .. }, spacing_ms) = (*self.selection, self.spacing_ms);
         let skew_ms = self.found.iter().map(skew_ms).sum::<i64>() / self.found.len() as i64;
         let (topics, none) = (self.topics(), &mut Open::default());
         let firsts: Vec<_> = topics.iter().map(|topic| self.places[topic][0]).collect();
         let mut spans = self.spans(&topics, BYTES_MAX)?;
-        // For each topic, since when it has had no sample at the moments. The topics by such gaps.
+        // `missing` holds, for each topic, the start of its current run of moments without a sample. `gaps` lists the
+        // topics for each such period.
         let (mut missing, mut gaps) = (vec![None; topics.len()], BTreeMap::<_, Vec<_>>::new());
         for back in (0..=(steps.last_ms() - from_ms) / spacing_ms + 1).rev() {
             let moment_ms = steps.last_ms() - back * spacing_ms;
             let end_ms = moment_ms - skew_ms;
-            // If the samples are delayed, the round begins later.
+            // The span is extended by `DELAY_MS`, because samples may have reached the broker late.
             let span = in_us(end_ms - window_ms..end_ms + DELAY_MS);
             let mut look =
                 |_, _, record: &Record<'_>| _ = self.take(record, from_ms - 2 * spacing_ms);
@@ -310,7 +315,8 @@ impl<'a, 'log> Group<'a, 'log> {
         })
     }
 
-    /// Adds hourly values for the time that retention has deleted. They cannot stand in where every sample is needed.
+    /// Adds values from the hourly rollups for the period that retention has deleted. Adds none if the query needs
+    /// every sample.
     fn read_hours(&mut self) -> Result<(), Error> {
         let (Selection { steps, from_ms, need, .. }, store) =
             (*self.selection, self.log.deadline.store);
@@ -353,7 +359,8 @@ impl<'a, 'log> Group<'a, 'log> {
             let repeats: Vec<_> =
                 [from_ms].into_iter().chain(steps.times()).filter_map(repeat).collect();
             self.log.room = self.log.room.checked_sub(repeats.len()).ok_or_else(too_much)?;
-            // Of the changes in one millisecond the last one counts, and the evaluator keeps the first.
+            // The order is reversed, so that the last change within a millisecond wins. The evaluator keeps only the
+            // first sample for each timestamp.
             changes.reverse();
             changes.extend(repeats);
         }

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::fault::Fault;
 
-/// The header with the `MessageGroupId` of a message in a standard queue. As the record's key, it would order messages.
+/// The header that stores the `MessageGroupId` of a message in a standard queue. The record's key is not used for this,
+/// because messages with the same key are delivered in order.
 pub(super) const GROUP: &str = "sqs:group";
 /// The header with the system attribute [`TRACE_NAME`].
 pub(super) const TRACE: &str = "sqs:trace";
@@ -69,8 +70,8 @@ impl<'a> Attributes<'a> {
         Ok(Self(all))
     }
 
-    /// Returns the attributes that these headers store, if their names are `wanted`. Of two with one name, the last
-    /// counts.
+    /// Returns the attributes that these headers store, if their names are `wanted`. If a name occurs twice, the last
+    /// header wins.
     pub(super) fn read(extras: Extras<'a>, wanted: impl Fn(&str) -> bool) -> Self {
         let types = extras.headers().find(|(name, _)| *name == TYPES);
         let types = types.and_then(|(_, json)| serde_json::from_slice(json).ok());

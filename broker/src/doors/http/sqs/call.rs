@@ -60,7 +60,8 @@ impl<'a> Call<'a> {
         Ok((queue, settings))
     }
 
-    /// Like [`Self::existing`], for a sender. A sender without rights is told the right to write, not that to work.
+    /// Like [`Self::existing`], but checks the right to write first. A refusal then names `write`, which a sender
+    /// needs, and not `work`.
     pub(super) async fn writable(&self, url: &str) -> Result<(Queue, Arc<Settings>), Fault> {
         self.access.check_writing(&self.queue(url)?.name().topic())?;
         self.existing(url).await

@@ -107,7 +107,8 @@ pub(super) async fn answer(
             )));
         }
         if call.body.len() as u64 <= SHORT_BODY_BYTES {
-            // A body of unknown length has taken such a place.
+            // A short body may hold a slot for long bodies too, if its length was not declared. That slot is released
+            // here.
             lease.release_body();
         }
         act(&shared.sqs, target.to_str().unwrap_or_default(), &call).await
@@ -144,7 +145,7 @@ async fn act(sqs: &Sqs, target: &str, call: &Call<'_>) -> call::Answer {
         "DeleteMessageBatch" => finish::delete_batch(call).await,
         "ChangeMessageVisibility" => finish::hold(call).await,
         "ChangeMessageVisibilityBatch" => finish::hold_batch(call).await,
-        // The futures of the rare actions must not enlarge those of all requests.
+        // The future of the rare actions is boxed, so that it does not enlarge the future of every request.
         _ => Box::pin(manage(sqs, action, call)).await,
     }
 }

@@ -54,7 +54,7 @@ pub(super) async fn start(call: &Call<'_>) -> Answer {
     if matches!(remembered, Err(StoreError::Unavailable(_) | StoreError::Unknown(_))) {
         remembered = source.configure(remember).await;
     }
-    // The messages move anyway, so an error would mislead the client.
+    // The failure is only logged. The messages move anyway, so an error reply would mislead the client.
     if let Err(error) = remembered {
         tracing::info!(queue = %source.name(), %error, "a move task has started, but will not be listed");
     }

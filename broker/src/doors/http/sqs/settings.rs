@@ -27,7 +27,8 @@ const KEY_REUSE_SECONDS: RangeInclusive<u32> = 60..=86_400;
 const RECEIVE_COUNT: RangeInclusive<u32> = 1..=1000;
 const RETENTION_SECONDS_DEFAULT: u64 = 4 * 86_400;
 
-/// Amazon SQS begins at a minute. The other doors allow shorter times, so this one does too.
+/// The allowed retention periods. The minimum in Amazon SQS is a minute. It is lower here, because the other protocols
+/// allow shorter times.
 const RETENTION_SECONDS: RangeInclusive<u32> = 1..=14 * 86_400;
 
 const LABEL_PREFIX: &str = "sqs:";
@@ -124,7 +125,8 @@ fn apply_one(queue: &QueueName, name: &str, value: &str, to: &mut Settings) -> R
         "FifoThroughputLimit" if is_fifo => label(one_of(["perQueue", "perMessageGroupId"])?),
         "FifoQueue" if is_true(value) == is_fifo => {}
         "FifoQueue" => return Err(invalid("true if the name ends with .fifo, and only then")),
-        // A policy that is stored and not enforced would pretend to protect the queue.
+        // A policy is refused unless it is empty. The broker does not enforce policies, so a stored one would only seem
+        // to protect the queue.
         "Policy" | "RedriveAllowPolicy" if value.is_empty() => {}
         "Policy" | "RedriveAllowPolicy" => return Err(Fault::permissions()),
         _ => return Err(unknown(name)),

@@ -69,7 +69,7 @@ pub struct Metric {
     pub summary: Option<Summary>,
 }
 
-/// `Sum`, and `Gauge`, which has only the first field.
+/// The OTLP messages `Sum` and `Gauge`. A `Gauge` has only `data_points`.
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Numbers {
@@ -311,7 +311,8 @@ fn objects<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<Bytes>, D::Error> {
     Ok(Vec::<Object>::deserialize(json)?.into_iter().map(|Object(text)| text).collect())
 }
 
-/// OTLP requires the number, but general encoders of Protocol Buffers write the name.
+/// Reads an aggregation temporality, given as a number or as a name. OTLP requires the number, but generic encoders of
+/// Protocol Buffers write the name.
 fn temporality<'de, D: Deserializer<'de>>(json: D) -> Result<i32, D::Error> {
     let text = <&RawValue>::deserialize(json)?.get().trim_matches('"');
     Ok(if matches!(text, "1" | "AGGREGATION_TEMPORALITY_DELTA") { DELTA } else { 0 })

@@ -86,7 +86,8 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
         read.map_err(|error| Problem::nonsense(format!("the body is not gzip: {error}")))?;
         body = plain.into();
     }
-    // In JSON, each message begins with one of these.
+    // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
+    // messages.
     let messages = || memchr::memchr2_iter(b'{', b'[', &body).count();
     if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
         return Err(too_large());

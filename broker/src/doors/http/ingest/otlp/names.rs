@@ -10,7 +10,7 @@ const UNITS: &str = "d=days h=hours min=minutes s=seconds ms=milliseconds us=mic
     By=bytes KiBy=kibibytes MiBy=mebibytes GiBy=gibibytes TiBy=tibibytes KBy=kilobytes MBy=megabytes GBy=gigabytes \
     TBy=terabytes m=meters V=volts A=amperes J=joules W=watts g=grams Cel=celsius Hz=hertz %=percent 1=";
 
-/// The same behind a `/`.
+/// The abbreviations and words for the part of a unit after `/`, as in `By/s`.
 const PERIODS: &str = "s=second m=minute min=minute h=hour d=day w=week mo=month y=year";
 
 /// Returns the name of a metric, and its unit in words.

@@ -37,7 +37,8 @@ const PLACE: [&str; 6] = [
     "process.pid",
 ];
 
-/// The bounds for exponential histograms are 2 to these powers: from a millisecond in seconds to a GiB in bytes.
+/// The bucket bounds of exponential histograms are 2 to these powers. 2^-10 seconds is about a millisecond, and 2^30
+/// bytes is a GiB.
 const POWERS: RangeInclusive<i32> = -10..=30;
 
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
@@ -105,8 +106,10 @@ fn json(value: &AnyValue) -> Option<Value> {
         .or_else(list)
 }
 
-/// Returns the bounds and the counts of an exponential histogram, joined into powers of two. Its own bounds differ from
-/// point to point, and `sum by (le)` needs the same ones in every series. The first bucket has all that is smaller.
+/// Merges the buckets of an exponential histogram into buckets whose bounds are powers of two. Returns the bound and
+/// the count of each. The first bucket also counts all smaller values.
+///
+/// The original bounds differ from point to point, but `sum by (le)` needs the same bounds in every series.
 fn powers_of_two(point: &ExponentialPoint) -> Vec<(f64, f64)> {
     let (offset, counts) =
         point.positive.as_ref().map_or((0, &[][..]), |it| (it.offset, &it.bucket_counts));
@@ -132,7 +135,8 @@ impl Writer<'_> {
             Metric { summary: Some(_), .. } => Kind::Summary,
             _ => Kind::Gauge,
         };
-        // A sum that rises and falls is a gauge in Prometheus, but its unit 1 does not make it a ratio.
+        // The unit 1 of a sum is dropped. A sum that can decrease becomes a gauge, and a gauge with that unit would be
+        // named as a ratio.
         let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
         let (name, unit) = names::of(&metric.name, unit, kind);
         let family = Family { name: &name, kind, unit: &unit };
@@ -195,7 +199,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Adds a histogram. Each bucket is its upper bound and its own count.
+    /// Adds a histogram. Each bucket is given as its upper bound and its count, which is not cumulative.
     fn histogram(
         &mut self,
         origin: &Origin<'_>,
@@ -215,7 +219,8 @@ impl Writer<'_> {
         self.point(origin, buckets.chain(totals))
     }
 
-    /// Adds the samples of one point. Each has the ending of its name, a further label, and its value.
+    /// Adds the samples of one point. Each sample is given as a suffix for the metric's name, an optional extra label,
+    /// and a value.
     fn point(
         &mut self,
         origin: &Origin<'_>,
