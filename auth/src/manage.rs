@@ -68,7 +68,8 @@ pub struct NewSession {
 impl Caller {
     /// Whether the caller manages all accounts, and not only those that it has created.
     fn is_full_administrator(&self, rights: &Rights) -> bool {
-        // The secret of an open broker must still protect the cluster after the broker is closed.
+        // An anonymous client is not a full administrator if the broker has a stored secret. It could otherwise obtain
+        // keys that stay valid after the broker is closed.
         let is_stranger = self.identity.is_none() && self.known.has_secret;
         !is_stranger && "admin".parse().is_ok_and(|role| rights.may_grant(&role))
     }
@@ -252,7 +253,8 @@ impl Caller {
     pub fn link_for(&self, name: &str, url: &str) -> Result<String, Denial> {
         let (name, generation) = if name == ROOT {
             self.need_secret()?;
-            // A session or a token of `root` must not be able to prolong itself, because `root` has no generation.
+            // A session or token of `root` gets no link. It could renew itself for ever, and `root` has no generation
+            // number with which to revoke it.
             if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
                 let text = "a link for root needs the key root: run `aklight login-link` on the broker's machine";
                 return Err(self.refuse("make a link for root", Denial::Forbidden(text.to_owned())));

@@ -16,7 +16,7 @@ pub fn on_path(name: &str) -> Option<PathBuf> {
 
 /// Returns the version that a program prints, in one line.
 pub fn version(program: &Path) -> Option<String> {
-    // RabbitMQ's script would start a server. The name of its folder holds the version.
+    // RabbitMQ's version is taken from the name of its folder, because running its script would start a server.
     if program.ends_with("rabbitmq-server") {
         let script = program.canonicalize().ok()?;
         return Some(script.ancestors().nth(2)?.file_name()?.to_string_lossy().into_owned());

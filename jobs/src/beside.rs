@@ -49,7 +49,7 @@ async fn answer(engine: &Engine, job: &Job) -> Result<()> {
     Ok(out.flush()?)
 }
 
-/// Standard output. The process ends without an error when the reader has seen enough, as `head` has.
+/// Standard output. The process exits without an error when the reader, such as `head`, closes the pipe.
 struct Stdout;
 
 impl Write for Stdout {
@@ -59,7 +59,7 @@ impl Write for Stdout {
             Ok(()) => Ok(bytes.len()),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
             Err(error) => {
-                // The writer of CSV would panic with this error.
+                // The process exits here, because the CSV writer would panic if the error were returned.
                 eprintln!("aklight: the output cannot be written: {error}");
                 std::process::exit(1)
             }

@@ -237,7 +237,8 @@ fn decode(stored: &[u8], into: &mut [u8]) {
         return;
     }
     if lz4_flex::block::decompress_into(stored, into).ok() != Some(into.len()) {
-        // The decoder does not say how far it came. The checksums of the batches reveal the damage.
+        // A damaged block is decoded again over zeros, because the decoder does not report how much it wrote. The
+        // checksums of the batches reveal the damage.
         into.fill(0);
         let _ = lz4_flex::block::decompress_into(stored, into);
     }

@@ -162,7 +162,7 @@ impl<'a> Cursor<'a> {
     fn read(&mut self, len: usize) -> io::Result<()> {
         let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
         let wanted = len.max(self.chunk_bytes);
-        // A read that ended inside a compressed block would make the next read decode that block again.
+        // The read is extended to the end of a compressed block, so that the next read need not decode it again.
         let end = self.position + wanted as u64;
         let rest = (end.next_multiple_of(compressed::BLOCK_BYTES as u64) - end) as usize;
         let wanted = if wanted + rest <= BUFFER_BYTES { wanted + rest } else { wanted };

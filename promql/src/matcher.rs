@@ -31,7 +31,8 @@ enum Test {
 impl Matcher {
     /// Creates a matcher. `sign` is `=`, `!=`, `=~` or `!~`.
     pub(crate) fn new(name: &str, sign: &str, value: &str) -> Result<Self, String> {
-        // Grafana writes `=~` for a single value too. As a comparison, it lets the source read less.
+        // A regular expression without special characters becomes an equality test, which lets the source read less.
+        // Grafana writes `=~` even for a single value.
         let (is_negated, is_written_as_regex) = (sign.starts_with('!'), sign.ends_with('~'));
         let is_plain = !is_written_as_regex || regex_lite::escape(value) == value;
         let test =

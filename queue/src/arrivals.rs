@@ -22,7 +22,7 @@ impl Arrivals {
     pub fn new(table: &Table, name: &QueueName, body: &Body, max: u64) -> Self {
         let queue = table.get(name.as_str());
         let max = match queue.map(|queue| &queue.runs) {
-            // Older messages come first.
+            // No message is chosen while older ones are ready, because those must be handed out first.
             Some(runs) if !runs.ready.is_empty() => 0,
             runs => max.min(IN_HAND_MAX.saturating_sub(runs.map_or(0, |r| r.counts.in_hand))),
         };
@@ -33,7 +33,7 @@ impl Arrivals {
         let own = Some((name.as_str(), Topic::Messages));
         for (position, record) in records.filter(|(_, record)| Topic::read(record.topic) == own) {
             let options = Options::of(record.extras);
-            // Whether a message is a duplicate is decided when it is applied.
+            // The search stops at a message with a deduplication id, which may later turn out to be a duplicate.
             if found.len() as u64 == max || options.dedup.is_some() {
                 break;
             }

@@ -43,7 +43,7 @@ impl Dedup {
         self.ids.get(&(queue, hash(dedup))).copied()
     }
 
-    /// Returns how many ids a record with this time would not make the table forget.
+    /// Returns the number of ids that have not expired at `time_ms`.
     pub fn recent(&self, time_ms: u64) -> usize {
         self.uses.len() - self.uses.partition_point(|used| is_old(used, time_ms))
     }
@@ -55,7 +55,7 @@ impl Dedup {
     }
 }
 
-/// Whether an id is too old to count. A time far before its use comes from a clock that was corrected.
+/// Whether an id has expired at `time_ms`. An id from far in the future expires too, because the clock was set back.
 fn is_old((_, used_ms, _): &Use, time_ms: u64) -> bool {
     used_ms.abs_diff(time_ms) >= DEDUP_MS
 }

@@ -76,7 +76,7 @@ impl<'a> Options<'a> {
     pub fn of(extras: Extras<'a>) -> Self {
         let mut options = Self::default();
         for (name, value) in extras.headers() {
-            // A stored message may have the broker's own headers.
+            // Errors are ignored, because a stored message may have headers that are reserved for the broker.
             let _ = options.set(name, value);
         }
         options

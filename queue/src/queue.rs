@@ -265,7 +265,7 @@ impl Queue {
         }
     }
 
-    /// Returns for each receipt of a fact that was just applied whether the fact holds for all of its messages.
+    /// Checks a fact that was just applied. Returns one flag per receipt: whether the fact holds for all its messages.
     pub(crate) fn confirms(&self, fact: &Fact) -> Vec<bool> {
         let count = |receipt: &Receipt, test: &dyn Fn(&Each) -> bool| {
             self.pieces(receipt.ids(), test).map(|piece| piece.receipt.count).sum::<u32>()

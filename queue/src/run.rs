@@ -150,7 +150,7 @@ impl Each {
         self.turn = match self.state {
             State::Moving(_) => Turn::Moving,
             State::InHand { hold_ms } => Turn::HeldUntil(now.after(hold_ms.into())),
-            // The limit matters if the record's time came from a clock that was ahead of this one.
+            // The wait is limited to `delay_ms`, because `due_ms` may come from a clock that is ahead of this one.
             State::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
                 0 => Turn::Ready,
                 ms => Turn::DelayedUntil(now.after(ms.min(self.delay_ms.into()))),

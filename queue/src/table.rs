@@ -162,7 +162,7 @@ impl Table {
                 + queue.histories.bytes
                 + queue.settings().labels_bytes()
         };
-        // Only a new record makes the table forget old ids, so they must not keep that record out.
+        // Expired ids are not counted. Only a new record removes them, so they could otherwise block sending for ever.
         let ids = self.dedup.recent(now.log_ms);
         self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
     }

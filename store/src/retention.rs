@@ -270,7 +270,7 @@ async fn apply(
     Ok(())
 }
 
-/// Has the unfinished messages before the offset `below` carried forward. Returns whether none is left there.
+/// Asks the leader to copy the unfinished messages before `below` to the log's end. Returns whether none is left.
 async fn clear_of_messages(partition: &Partition, below: Offset) -> std::io::Result<bool> {
     let is_clear = || partition.desk.table().iter().all(|q| q.before(below.0, 1).is_empty());
     if is_clear() {

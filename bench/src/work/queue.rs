@@ -57,7 +57,7 @@ impl<'a> Site<'a> {
         Working::connect(self.address, self.queue.worker())
     }
 
-    /// Fills the queue. Returns the number of its messages, and the figures of sending.
+    /// Fills the queue. Returns the number of its messages, and the measured rate and costs of sending them.
     fn fill(&self, stage: &Stage<'_>) -> anyhow::Result<(u64, Vec<Measure>)> {
         let (mut sender, sizes) = (self.sender()?, stage.sizes);
         // The first batch creates files and buffers, and is not measured.
@@ -67,7 +67,7 @@ impl<'a> Site<'a> {
         Ok((sender.acknowledged(), measures))
     }
 
-    /// Empties the queue, and returns the figures of receiving and finishing.
+    /// Empties the queue. Returns the measured rate and costs of receiving and finishing its messages.
     fn drain(&self, messages: u64) -> anyhow::Result<Vec<Measure>> {
         let mut worker = self.worker()?;
         self.measured(|| worker.drain(messages).map(|()| messages))

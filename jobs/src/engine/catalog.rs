@@ -76,7 +76,7 @@ impl Session {
         }
         let definition = match Target::of(name) {
             Target::File(location) => {
-                // A folder without an ending is most likely an export.
+                // The default is Parquet, because a path without an extension is most likely an exported folder.
                 let format = Format::of_file(&location).unwrap_or(Format::Parquet);
                 let format = format!("{format:?}").to_uppercase();
                 Definition { location, format, ..Definition::default() }

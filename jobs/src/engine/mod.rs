@@ -147,7 +147,7 @@ impl Engine {
     ) -> Result<SendableRecordBatchStream> {
         let (earlier, statement) = session::parse(query.sql)?;
         ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
-        // A failure of a worker would repeat all statements, and a COPY cannot be repeated.
+        // Workers are not used after a COPY. If one failed, all statements would be repeated, and a COPY cannot be.
         let has_copied = earlier.iter().any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in earlier {
             collect(self.run(input, query, statement, Place::Here).await?).await?;

@@ -111,8 +111,8 @@ impl Session {
         Ok(false)
     }
 
-    /// Refuses a folder with files as the target of a COPY. The engine draws the names of its files, so an export that
-    /// is repeated, also after a failure, would have its rows twice.
+    /// Refuses a COPY into a folder that already has files. The engine gives its files random names, so a repeated
+    /// export would store every row twice.
     async fn check_is_empty(&self, target: &str) -> Result<()> {
         let url = ListingTableUrl::parse(target)?;
         let store = self.context.runtime_env().object_store(&url)?;

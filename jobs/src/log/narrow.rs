@@ -76,7 +76,7 @@ pub async fn offsets(
     topics: &[TopicCount],
     mut offsets: Vec<Range<u64>>,
 ) -> Result<Vec<Range<u64>>> {
-    // The samples of users may be imported in any order, and with any time.
+    // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
     if topics.iter().any(|it| Labels::of(it.topic.as_str()).producer.is_none()) {
         return Ok(offsets);
     }

@@ -40,8 +40,8 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Returns a piece as the engine names a file. Its true size is not known. With one byte, the engine neither skips
-    /// it nor splits it.
+    /// Describes a piece as a file for the engine. The true size is not known. It is given as one byte, so that the
+    /// engine neither skips the file nor splits it.
     pub fn file(piece: &Piece) -> PartitionedFile {
         PartitionedFile::new(piece.path(), 1)
     }
@@ -94,7 +94,7 @@ impl ObjectStore for LogStore {
     async fn get_opts(&self, location: &Path, _: GetOptions) -> Result<GetResult> {
         let piece = Piece::of_path(location.as_ref()).ok_or_else(read_only)?;
         let meta = Self::file(&piece).object_meta;
-        // The engine's readers take an empty chunk for the end of the file.
+        // Empty chunks are dropped. The engine would treat one as the end of the file, and miss the later records.
         let chunks = self
             .read(piece)
             .filter(|it| std::future::ready(!it.as_ref().is_ok_and(Bytes::is_empty)));

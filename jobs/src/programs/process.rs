@@ -87,7 +87,7 @@ impl Program {
             return Ok(Err(Failure { exit_code: None, error }));
         };
         let (status, output, error) = ended?;
-        // The number of a process that was waited for may be given to another one.
+        // The group must not be killed now. The process has ended, so its id may be reused.
         group.0 = None;
         let error = status.signal().map_or(error, |signal| format!("killed by signal {signal}"));
         Ok(if status.success() {

@@ -59,7 +59,7 @@ pub async fn compute(
             let pipeline =
                 Pipeline { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
             let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
-            // A topic keeps the lines of the run that is repeated, so it gets only the others.
+            // A repeated run leaves out the lines that the original run has already published to the topic.
             let published =
                 kept(earlier.repeated.filter(|_| matches!(job.into, Target::Topic(_)))).await?;
             let lines = without(&result.lines, &output::records(&published, false));
@@ -120,7 +120,7 @@ fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
     Ok(StreamReader::try_new(bytes, None)?.collect::<Result<_, _>>()?)
 }
 
-/// Returns the lines that are left when each of `known` has cancelled one equal line.
+/// Returns `lines` without those in `known`. Each item of `known` removes at most one line.
 fn without<'a>(lines: &'a [Vec<u8>], known: &[&[u8]]) -> Vec<&'a [u8]> {
     let mut counts = HashMap::<&[u8], usize>::new();
     known.iter().for_each(|line| *counts.entry(line).or_default() += 1);

@@ -81,7 +81,7 @@ impl Runner {
         let mut failures = 0;
         while self.status().state == State::Running {
             let runs = self.status().runs;
-            // A client would wait for ever for a job whose task has panicked.
+            // A panic is turned into an error. Otherwise the client would wait for the job for ever.
             let worked = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
             let worked = worked
                 .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
@@ -134,7 +134,8 @@ impl Runner {
     /// Continues the job from its last commit. Returns when a job that runs once is published.
     async fn work(&self) -> Result<()> {
         let (journal, status) = (&self.engine.journal, self.status());
-        // Queries share their topic. A query that has a commit finds it when it proposes its own.
+        // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
+        // earlier commit when it proposes a new one.
         let mut last =
             if self.job.name.is_some() { journal.last_commit(&self.job).await? } else { None };
         if self.job.name.is_some() || status.error.is_some() {
@@ -150,7 +151,7 @@ impl Runner {
         if status.is_retrying {
             last = self.repeat_dead(last).await?;
         }
-        // A client that has just given an order waits for an answer, so the first run does not wait for its time.
+        // The first run after an order starts at once, because the client is waiting for its result.
         let mut is_ordered =
             status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
         loop {
@@ -176,7 +177,7 @@ impl Runner {
         for repeated in unsettled(journal.commits(&self.job).await?) {
             let starts = self.starts().await?;
             if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
-                // Without all of its input, a run would replace its answer by a smaller one.
+                // The run is not repeated, because retention has deleted a part of its input.
                 ensure!(
                     self.job.every_ms.is_some(),
                     "retention has deleted records that the job has read: run it again"
@@ -263,7 +264,7 @@ impl Runner {
             }
             Earlier { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
         };
-        // The user has been told that retention has deleted new records, and wants to go on.
+        // A retry skips the records that retention has deleted. The user has already been told of the loss.
         if self.status().is_retrying {
             let starts = self.starts().await?;
             for (from, start) in window.from.iter_mut().zip(starts) {
@@ -301,7 +302,8 @@ impl Runner {
             Target::Client => self.change(|status| status.output.clone_from(&commit.output)),
             Target::Topic(topic) => {
                 let bytes = journal.staged(&commit.output).await?;
-                // One key keeps the rows in order. In a queue it would let only one worker at a time have them.
+                // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
+                // with the same key go to only one worker at a time.
                 let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
                 let (producer, first) =
                     (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);

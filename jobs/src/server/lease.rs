@@ -45,7 +45,8 @@ impl Keeper {
             let Some((offset, lease)) = self.journal.newest::<Lease>(SERVER).await?.pop() else {
                 break false;
             };
-            // While the brokers are slow to answer, the active server cannot renew its lease either.
+            // The wait restarts after a renewal. It also restarts after a slow answer, because slow brokers delay the
+            // active server's renewals too.
             if seen != Some(offset) || asked.elapsed() > MARGIN / 2 {
                 (seen, since) = (Some(offset), Instant::now());
             }

@@ -95,7 +95,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                     if error != said {
                         tracing::warn!(error, "cannot serve jobs: trying again");
                     }
-                    // A server that lacks a right must not keep the others from taking over.
+                    // A permanent error, such as a missing right, releases the lease so that another server can take
+                    // over.
                     let is_lasting = !failure::is_temporary(&error);
                     if is_lasting {
                         let _ = keeper.release().await;

@@ -173,7 +173,7 @@ impl Scheduler {
                 self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
             }
             progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
-            // The error of a plan that has failed says more than this.
+            // A failed plan counts as intact, so that its own, more precise error is reported.
             let has_failed =
                 |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
             matches!(graph.status().status, Some(job_status::Status::Failed(_)))

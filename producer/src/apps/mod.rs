@@ -72,7 +72,7 @@ struct Outlet {
     clock: SharedClock,
 }
 
-/// Returns the name under which a label of an application is stored. It must not choose the source of its series.
+/// Returns the stored name of an application's label. `job` and `instance` are renamed, because the producer sets them.
 fn exported(label: &str) -> &str {
     match label {
         "job" => "exported_job",

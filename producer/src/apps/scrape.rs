@@ -152,7 +152,7 @@ impl Scraper {
         Ok(())
     }
 
-    /// Takes the values of the current scrape, and the ends of the series that only the previous one had.
+    /// Takes the values of the current scrape. A series that has vanished since the previous scrape gets `None`.
     fn samples(&mut self) -> Vec<(&Series, Option<f64>)> {
         let mut samples = Vec::new();
         for known in self.known.values_mut() {

@@ -219,7 +219,7 @@ impl Connection {
         for seen in &newest {
             kit.teller.observe(&Event::Read(*seen));
         }
-        // A topic has no newest record when retention has deleted all of its records.
+        // A run with queues skips this check, because retention may have deleted all records of a topic.
         if asked.is_answered_soon(kit) && !kit.has_queues {
             let question = asked.question;
             kit.teller.observe(&Event::NewestSeen { question, newest });

@@ -55,7 +55,7 @@ impl World {
         let (mut before, mut views) = (None, None);
         while self.now_us() < until_us {
             views = self.ask(|access| async move { access.queues().await })?;
-            // Partitions are asked at different moments, so a single answer can miss a message that is moving.
+            // Two answers must agree. One can miss a moving message, because partitions are asked at different moments.
             if views == before && views.as_ref().is_some_and(|views| self.are_empty(views)) {
                 return Ok(None);
             }

@@ -179,7 +179,7 @@ impl Access {
         let is_split = tickets.len() > 1;
         for ticket in tickets {
             let partition = ticket.partition;
-            // The text of the error would otherwise say that nothing was stored.
+            // With several partitions, a failure is reported as `Unknown`, because the others may have succeeded.
             let placed = ticket.settled().await.map_err(|error| {
                 let part = format!("the request failed in partition {partition} ({error})");
                 if is_split { StoreError::Unknown(part) } else { error }
@@ -287,7 +287,7 @@ impl Access {
         };
         let rights = self.caller.check(&change, "admin #", allows)?;
         self.record(&change.to_string());
-        // Other callers must not be able to push the recent events out of their ring.
+        // Only administrators cause an event. Other callers could otherwise flood the buffer of recent events.
         if rights.has(Permission::Admin, &Pattern::all()) {
             self.store.events.info("control", format!("{} asks to {change}", self.caller));
         }

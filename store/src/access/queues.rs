@@ -166,13 +166,13 @@ impl Queue {
     /// Writes a fact that changes the queue as a whole. The caller's next request to this broker sees the change.
     async fn manage(&self, fact: Fact) -> Result<Written, StoreError> {
         let written = self.write(fact).await?;
-        // The change is made, even if this broker has lost its leader since.
+        // A failure to catch up is ignored, because the change is already committed.
         let _ = self.catch_up().await;
         Ok(written)
     }
 
     fn record(&self, verb: &str) {
-        // An open broker does not know who makes a change.
+        // Nothing is recorded for an anonymous caller, which is one that an open broker admitted without a login.
         if self.access.caller.account_name().is_some() {
             self.access.caller.record(&format!("{verb} queue {}", self.name));
         }
@@ -458,7 +458,7 @@ impl Queue {
             return Err(self.missing());
         }
         self.record("redrive");
-        // Messages that fail again and come back must not be moved by the same request.
+        // The request stops at the present end of the log, so a message that fails again is not moved twice.
         let (partition, mut moved) = (self.partition()?, 0);
         let request = Request::Redrive { queue: self.name.clone(), to, below: partition.end().0 };
         loop {

@@ -48,7 +48,7 @@ impl Access {
         };
         for (id, offset) in named {
             let end = partitions.find(id)?.end();
-            // A broker that is cut off cannot tell a wrong offset from one that it has not received yet.
+            // Only an up-to-date broker refuses an offset beyond the end. Another may not have received it yet.
             if is_current && offset > end {
                 return Err(StoreError::OutOfRange(format!(
                     "partition {id} has no offset {offset} yet: the next to be written is {end}"

@@ -87,7 +87,7 @@ impl Keeper<'_> {
         if self.due().is_empty() {
             return Ok(());
         }
-        // An outdated copy would store the wills of clients that have come back.
+        // This broker first catches up with the metadata. Otherwise it could store the will of a reconnected client.
         sessions.group().barrier(READ_WAIT).await.map_err(SessionError::from)?;
         let (mut changes, mut wills, mut bytes) = (Vec::new(), Vec::new(), 0);
         let due = self.due();

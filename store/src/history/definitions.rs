@@ -31,12 +31,13 @@ pub(super) async fn renew(store: &Arc<Store>) -> Result<(), StoreError> {
     if due().is_empty() {
         return Ok(());
     }
-    // A copy that lags would bring back a definition that was replaced.
+    // This broker first catches up with the partitions' leaders. Otherwise it could write an old definition again, and
+    // so undo a newer one.
     let behind = barrier::catch_up(&store.partitions, READ_WAIT).await;
     behind.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let mut writer = Writer::new(store.clone(), None);
     show(&store.partitions, &due(), &mut |_, _, record: &Record<'_>| {
-        // An empty payload says that the table was dropped. Retention may delete that.
+        // An empty payload marks a dropped table. It is not renewed, so retention deletes it.
         if !record.payload.is_empty() {
             let _ = writer.add(&Record::new(record.topic, record.key, record.payload));
         }

@@ -46,7 +46,7 @@ const LATE_MS: u64 = 24 * HOUR_MS;
 /// memory.
 const TOGETHER: usize = 128;
 
-/// The two values above for series. They have no shorter rollups, so each read goes through all their samples.
+/// `LATE_MS` and `TOGETHER` for series. Series have no shorter rollups, so each read goes through all their samples.
 const SERIES_LATE_MS: u64 = HOUR_MS;
 const SERIES_TOGETHER: usize = 1024;
 
@@ -93,7 +93,7 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
         samples.into_iter().map(|newest| (newest.topic, None)).collect();
     for month in newest(&store.partitions, &MONTHS.patterns(&of_samples)) {
         let topic = MONTHS.topic_of_samples(&month.topic).to_owned();
-        // The labels of a series are in its samples, so its hours are of no use without them.
+        // A series without samples is skipped. Only samples hold its labels, and a rollup is useless without them.
         if !topic.starts_with(series::PREFIX) || last_ms.contains_key(&topic) {
             last_ms.insert(topic, Some(month.time_us / 1000));
         }

@@ -324,7 +324,7 @@ impl Leading {
 /// of the reserve, because a queue on a full disk can only be emptied by writing them.
 #[cold]
 fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
-    // The copies of partitions that other brokers lead may have used half of the reserve.
+    // The leader may use 75 % of the reserve, because this broker's followers may already have used 50 %.
     let has_room = full.leaves_of_reserve(25, parcel.len() as u64);
     let keep = |waiting: &Waiting| has_room && waiting.is_own();
     parcel.keep(keep, |_| ProduceError::NoRoom(full.to_string()))

@@ -44,7 +44,7 @@ pub async fn ask(
                 Role::Follows(leader) => tokio::select! {
                     biased;
                     answer = ask_far(partition, leader, &mut request, until, far_waits) => answer,
-                    // A broker that has lost sight of its leader for a moment may still get the answer.
+                    // The wait continues while no leader is known, because the previous leader may still answer.
                     _ = roles.wait_for(|now| ![role, Role::Nobody].contains(now)) => {
                         Some(Err(StoreError::Unknown("the leader of the partition changed".into())))
                     }
@@ -53,7 +53,8 @@ pub async fn ask(
             };
             match answer {
                 Some(Err(unknown @ StoreError::Unknown(_))) => error = unknown,
-                // An earlier attempt may have had an effect, which the caller must be told.
+                // An earlier `Unknown` error is kept, because the caller must learn that the request may have taken
+                // effect.
                 Some(Err(StoreError::Unavailable(_)))
                     if matches!(error, StoreError::Unknown(_)) => {}
                 Some(Err(other @ StoreError::Unavailable(_))) => error = other,

@@ -27,7 +27,7 @@ pub async fn read(
     let mut lost = Vec::new();
     while let Some((_, id, from)) = wanted.first() {
         if from >= partition.end().0 {
-            // The table learns of a record a moment before readers may see it.
+            // The read waits for the high watermark, which advances just after the queue's table is updated.
             partition.reach(Offset(from + 1)).await;
         }
         let batches = match reader::read_one(partition, Offset(from)) {

@@ -121,7 +121,7 @@ pub fn show(partitions: &Partitions, all: &[Newest], sink: Sink<'_>) -> Result<u
     let mut count = 0;
     while let Some((id, first)) = places.next() {
         let Some(partition) = partitions.get(id) else { continue };
-        // The read does not stop at the partition's end, because a committed batch is counted just before that moves.
+        // The read has no end offset, because a committed batch is counted just before the partition's end advances.
         let batches = match reader::read_up_to(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => continue,
             read => read?,

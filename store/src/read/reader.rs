@@ -116,7 +116,7 @@ pub fn pick(
     sink: Sink<'_>,
 ) -> Result<(), StoreError> {
     while let Some(&first) = offsets.first() {
-        // The read does not stop at the partition's end, because a committed batch is noted just before that moves.
+        // The read has no end offset, because a committed batch is noted just before the partition's end advances.
         let batch = match read_up_to(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => None,
             read => read?.into_iter().next(),

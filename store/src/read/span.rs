@@ -137,7 +137,7 @@ pub fn walk_one_round(
 /// Which records are still wanted.
 struct Walk<'a> {
     span: Range<u64>,
-    /// The maximum length of a round, and the topics that it has had.
+    /// Set by `walk_one_round`: the maximum duration in microseconds, and the topics seen so far.
     round: Option<(u64, HashSet<&'a [u8], RandomState>)>,
 }
 
@@ -185,7 +185,7 @@ fn walk_stretch<'a>(
     let mut search = partition.log.topic_search(&wanted);
     let start = match walk.round {
         Some(_) => search.start_short_scan(stretch.from, walk.span.start),
-        // Such a walk may have a small budget, which it must not spend on blocks without a wanted topic.
+        // Other walks avoid the short scan, which could spend a small budget on blocks without a wanted topic.
         None => partition.log.offset_at_time(stretch.from, walk.span.start),
     };
     let mut next = start.max(partition.start());
@@ -193,7 +193,7 @@ fn walk_stretch<'a>(
     while next < end {
         let from = search.next(next, end);
         if walk.round.is_some() {
-            // A round is short, so a longer read would mostly decompress records after it.
+            // The read size is reset. A round is short, so a larger read would mostly decompress unwanted records.
             stride = Stride::default();
         }
         let batches = match reader::read_up_to(partition, from, end, stride.next(next, from)) {

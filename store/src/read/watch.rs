@@ -98,7 +98,7 @@ impl Watches {
             known.watches.update(|watches| watches + 1);
             known.stretches.subscribe()
         } else {
-            // Nothing is known about the records that were scanned before.
+            // All records scanned so far count as possible matches, because they were not checked for this pattern.
             let past = |of: &Partition| Stretches(VecDeque::from([Offset(0)..self.scanned(of.id)]));
             let (stretches, receiver) = watch::channel(self.partitions.iter().map(past).collect());
             patterns.tree.insert(&pattern, Watched { watches: Cell::new(1), stretches });
@@ -148,7 +148,8 @@ impl Watches {
             from = from.max(upto);
         }
         if !is_complete && from < end {
-            // Each subscriber must look at these records itself. If they cannot be read, it then learns why.
+            // The unscanned records count as possible matches for every pattern. Each subscriber then reads them
+            // itself, and sees any read error.
             tree.for_each_mut(&mut |watched| watched.note(id, from..end));
             from = end;
         }

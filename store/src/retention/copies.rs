@@ -30,7 +30,7 @@ pub(super) async fn carry(
     if partition.retained().before(below).is_empty() {
         return Ok(true);
     }
-    // Another broker may have written the copies already.
+    // This broker first catches up with the leader, because another broker may have written the copies already.
     let caught_up = partition.group().barrier(READ_WAIT).await;
     caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let mut due: BTreeMap<_, _> = partition.retained().before(below).into_iter().collect();

@@ -411,7 +411,7 @@ impl Sessions {
             .collect();
         match self.write(&MetaCommand::Acknowledge { acknowledged }).await {
             Ok(()) => {
-                // The metadata has these offsets now. A copy that stayed here would undo a later rewind.
+                // The offsets are stored now, so they are cleared here. Otherwise they would undo a later rewind.
                 self.gathered.lock().writing.clear();
                 self.durable.send_replace(Durable { count, failed: None });
             }

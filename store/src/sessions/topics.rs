@@ -106,7 +106,7 @@ impl TopicRegistry {
             }
         }
         if !self.has_room(&change.name, &notes) {
-            // This is put off until it is needed, because another broker may keep its records for longer.
+            // Old deletions are forgotten only in a full registry, because another broker may still have their records.
             self.forget_before(&change.starts);
         }
         if notes.count() == 0 {
