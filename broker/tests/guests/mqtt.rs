@@ -338,7 +338,7 @@ fn a_session_continues_without_the_right_for_its_shared_subscription() {
 }
 
 #[test]
-fn a_client_that_waits_for_its_rate_limit_is_answered_and_can_be_replaced() {
+fn a_client_that_waits_for_its_rate_limit_is_answered_meanwhile() {
     let site = Site::start(&["--closed"]);
     let key =
         site.key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
@@ -349,7 +349,22 @@ fn a_client_that_waits_for_its_rate_limit_is_answered_and_can_be_replaced() {
         &[publish(QOS_1, "a", &"x".repeat(30_000)), publish(QOS_1, "a", "").repeat(3000)].concat(),
     );
     (0..10).for_each(|_| assert_eq!(client.next(), ack(PUBACK, 1)));
-    Mqtt::connect(site.mqtt, hello);
+}
+
+#[test]
+fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_again() {
+    let site = Site::start(&["--closed"]);
+    let key =
+        site.key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
+    let mut reader =
+        Mqtt::connect(site.mqtt, Hello { key: Some(&site.root()), ..Hello::default() });
+    reader.subscribe("a", 0);
+    let hello = Hello { id: "c", key: Some(&key), will: Some("a"), ..Hello::default() };
+    let mut client = Mqtt::connect(site.mqtt, hello);
+    client.send(&[publish(0, "a", "x").repeat(150), vec![DISCONNECT, 0]].concat());
+    Mqtt::connect(site.mqtt, hello).publish(0, "a", "back");
+    (0..150).for_each(|_| assert_eq!(reader.take(), "a=x"));
+    assert_eq!(reader.take(), "a=back");
 }
 
 #[test]

@@ -208,11 +208,9 @@ impl Connection {
         while let Some(frame) = next {
             bytes += frame.bytes.len() as u64;
             if until.is_some() {
-                taken = self.pace(frame.bytes.len()).await;
+                self.access.caller().pace(1, frame.bytes.len() as u64).await;
             }
-            if taken.is_ok() {
-                taken = self.take_one(&frame.bytes, &mut has_ends).await;
-            }
+            taken = self.take_one(&frame.bytes, &mut has_ends).await;
             let goes_on = taken.is_ok() && until.is_none_or(|until| Instant::now() < until);
             next = goes_on.then(|| self.input.buffered()).flatten();
         }
@@ -220,16 +218,6 @@ impl Connection {
         self.note_finished();
         let stored = self.store().await;
         taken.and(stored.map_err(End::from))
-    }
-
-    /// Waits until the limits of the account allow a packet. Fails if another connection takes over the session.
-    async fn pace(&mut self, bytes: usize) -> Result<(), End> {
-        let replaced = self.held.seat.replaced();
-        tokio::select! {
-            biased;
-            () = self.access.caller().pace(1, bytes as u64) => Ok(()),
-            () = replaced.cancelled() => Err(Reason::taken_over().into()),
-        }
     }
 
     /// `has_ends` says whether this broker has caught up with the log since the packet arrived.
@@ -430,10 +418,13 @@ impl Connection {
         }
         // Packets that have already arrived are processed before the connection ends. One of them may be the client's
         // DISCONNECT.
-        for _ in 0..LAST_READS {
-            let is_open = matches!(end, End::Broken(_) | End::Ended(_));
-            let frame = is_open.then(|| unconstrained(self.input.next()).now_or_never()).flatten();
-            let Some(Ok(frame)) = frame else { break };
+        let mut reads = 0..LAST_READS;
+        while matches!(end, End::Broken(_) | End::Ended(_)) {
+            let frame = self.input.buffered().or_else(|| {
+                reads.next()?;
+                unconstrained(self.input.next()).now_or_never()?.ok()
+            });
+            let Some(frame) = frame else { break };
             end = self.take(frame).await.err().unwrap_or(end);
         }
         let presence = if self.held.keep_ms > 0 { Presence::Away } else { Presence::Left };

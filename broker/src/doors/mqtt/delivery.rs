@@ -203,8 +203,7 @@ impl Deliverer {
         };
         // A record in the session's backlog is sent from there. Otherwise it would overtake older records of its topic.
         let is_in_backlog = |nth: usize, offset: u64| {
-            !subscription.is_no_local()
-                && offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
+            offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
         };
         positions.retain(|&(partition, first, now)| {
             (partition, first) >= in_log(owed.from)
