@@ -183,7 +183,7 @@ impl Gate {
     /// Like [`Self::admit`], but does not record a refusal. It is for a try that may be repeated.
     ///
     /// # Errors
-    /// As [`Self::admit`].
+    /// Fails in the same cases as [`Self::admit`].
     pub fn try_admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
         if !self.is_open {
             return self.identify(attempt);

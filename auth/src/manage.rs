@@ -160,7 +160,7 @@ impl Caller {
     /// renews itself could not ask for that afterwards.
     ///
     /// # Errors
-    /// As [`Self::edit`].
+    /// Fails in the same cases as [`Self::edit`].
     pub async fn renew_key(
         &self,
         id: &str,

@@ -142,7 +142,7 @@ impl Secrets {
     /// same time, all of them get the same secret.
     ///
     /// # Errors
-    /// As [`Self::read`], and when the file cannot be written.
+    /// Fails in the same cases as [`Self::read`], and when the file cannot be written.
     pub fn read_or_create(path: &Path) -> Result<Self, SecretError> {
         if let Some(secrets) = Self::read(path)? {
             return Ok(secrets);

@@ -96,7 +96,7 @@ impl<W: Write + Send> Writer<W> {
     }
 }
 
-/// Splits lines into the payloads of records. In CSV, a line break between quotes belongs to its row.
+/// Splits text into one payload for each line. In CSV, a line break between quotes does not end the line.
 pub fn records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
     let mut is_quoted = false;
     let ends_row = |byte: &u8| {

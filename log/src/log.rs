@@ -94,7 +94,7 @@ impl Log {
     /// find the queue full. This mode is for simulations, where everything runs in one thread.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// Fails in the same cases as [`Self::open`].
     pub fn open_driven(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -130,7 +130,7 @@ impl Log {
     /// calling thread, and synced there if the options require it.
     ///
     /// # Errors
-    /// As [`Self::append`].
+    /// Fails in the same cases as [`Self::append`].
     pub fn append_here(&self, batches: Vec<Batch>, done: Done) -> Result<(), LogError> {
         self.append_in_order(batches, done, |op| self.inner.runner.do_at_once(op))
     }

@@ -71,7 +71,7 @@ impl Query {
     /// Computes the query at each step. The lines are sorted by their labels.
     ///
     /// # Errors
-    /// As [`Self::at`], and when the result is a range or a text.
+    /// Fails in the same cases as [`Self::at`], and when the result is a range or a text.
     pub fn over(&self, steps: Steps, source: &mut dyn Source) -> Result<Vec<Line>, Error> {
         let kind = self.0.kind();
         let answer = match kind {

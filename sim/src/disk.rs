@@ -76,7 +76,7 @@ impl SimDisk {
     /// Opens the log in a directory of this disk. The log's writer runs on the current runtime.
     ///
     /// # Errors
-    /// As [`Log::open_driven`].
+    /// Fails in the same cases as [`Log::open_driven`].
     pub fn open_log(
         &self,
         dir: &Path,

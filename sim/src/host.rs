@@ -274,7 +274,7 @@ impl Host {
     /// Runs the machine's broker up to the current simulated time.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// Fails in the same cases as [`Self::start`].
     pub fn step(&mut self) -> std::io::Result<()> {
         if !self.is_up() && self.again_at_us.is_some_and(|at| at <= self.site.trace.now_us()) {
             self.start()?;

@@ -166,7 +166,7 @@ impl Writer {
     /// goes to the queue's partition instead.
     ///
     /// # Errors
-    /// As [`Self::add`], and when there is no such partition.
+    /// Fails in the same cases as [`Self::add`], and when there is no such partition.
     pub fn add_in(
         &mut self,
         partition: PartitionId,
@@ -183,7 +183,7 @@ impl Writer {
     /// record must be added in this way. Returns the partition.
     ///
     /// # Errors
-    /// As [`Self::add`].
+    /// Fails in the same cases as [`Self::add`].
     pub fn add_by_topic(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         self.add_in(self.store.partitions.partitioner.route_topic(record.topic), record)
     }

@@ -147,7 +147,7 @@ impl Link {
     /// Asks for the first offset, the end offset and the leader of each partition.
     ///
     /// # Errors
-    /// As [`Link::ask`], or when the broker refuses the request.
+    /// Fails in the same cases as [`Link::ask`], or when the broker refuses the request.
     pub async fn partitions(&mut self) -> Result<Vec<PartitionInfo>, String> {
         let mut found = Vec::new();
         self.ask(&Command::Cluster, |reply| match reply {

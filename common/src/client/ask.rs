@@ -132,7 +132,7 @@ impl Client {
     /// mark the key or the payload as null.
     ///
     /// # Errors
-    /// As [`Self::produce_all`].
+    /// Fails in the same cases as [`Self::produce_all`].
     pub async fn produce_with(
         &mut self,
         extras: &ExtrasBuf,
@@ -213,7 +213,7 @@ impl Client {
     /// records.
     ///
     /// # Errors
-    /// As [`Self::fetch`].
+    /// Fails in the same cases as [`Self::fetch`].
     pub async fn fetch_all(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
         for partition in self.cluster().await?.partitions {

@@ -113,7 +113,7 @@ impl Producer {
     /// fewer.
     ///
     /// # Errors
-    /// As [`Receipt::answer`].
+    /// Fails in the same cases as [`Receipt::answer`].
     pub async fn send(&self, topic: &str, key: &[u8], payload: &[u8]) -> Result<Stored, WireError> {
         self.enqueue(topic, key, payload).await.answer().await
     }

@@ -95,7 +95,7 @@ impl Client {
     /// Keeps a message for `hold_ms` from now on.
     ///
     /// # Errors
-    /// As [`Self::give_back`]. The receipt is also stale if the message was returned.
+    /// Fails in the same cases as [`Self::give_back`]. The receipt is also stale if the message was returned.
     pub async fn hold(
         &mut self,
         queue: &str,

@@ -22,7 +22,7 @@ impl Client {
     /// A record without a time is treated as recent enough.
     ///
     /// # Errors
-    /// As [`Client::fetch`].
+    /// Fails in the same cases as [`Client::fetch`].
     pub async fn first_since(
         &mut self,
         pattern: &Pattern,

@@ -141,7 +141,7 @@ impl Access {
     /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
     ///
     /// # Errors
-    /// As [`Self::edit_account`].
+    /// Fails in the same cases as [`Self::edit_account`].
     pub async fn renew_key(
         &self,
         id: &str,

@@ -200,7 +200,7 @@ impl Access {
     /// get the new record after that one.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// Fails in the same cases as [`Self::write`].
     pub async fn write_after(
         &self,
         earlier: &Pattern,

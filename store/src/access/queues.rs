@@ -229,7 +229,7 @@ impl Queue {
     /// Changes the settings. `change` is called again if another client has changed them meanwhile.
     ///
     /// # Errors
-    /// As [`Self::create`]; when there is no such queue; when `change` fails.
+    /// Fails in the same cases as [`Self::create`]; when there is no such queue; when `change` fails.
     pub async fn configure(
         &self,
         change: impl Fn(&mut Settings) -> Result<(), StoreError> + Send,
@@ -264,7 +264,7 @@ impl Queue {
     /// Removes all messages, also those that workers hold.
     ///
     /// # Errors
-    /// As [`Self::delete`].
+    /// Fails in the same cases as [`Self::delete`].
     pub async fn purge(&self) -> Result<(), StoreError> {
         self.clear("purge", Fact::Purge {}).await
     }
@@ -384,7 +384,7 @@ impl Queue {
     /// that of the latest attempt.
     ///
     /// # Errors
-    /// As [`Self::done`], and when the delay is too long.
+    /// Fails in the same cases as [`Self::done`], and when the delay is too long.
     pub async fn give_back(
         &self,
         receipts: &[Receipt],
@@ -405,7 +405,7 @@ impl Queue {
     /// were still in hand.
     ///
     /// # Errors
-    /// As [`Self::done`], and when the timeout is too long.
+    /// Fails in the same cases as [`Self::done`], and when the timeout is too long.
     pub async fn hold(&self, receipts: &[Receipt], hold_ms: u32) -> Result<Vec<bool>, StoreError> {
         at_most("a visibility timeout", hold_ms, HOLD_MS_MAX)?;
         self.settle(receipts, |messages| Fact::Hold { messages, hold_ms, any_attempt: false }).await
@@ -414,7 +414,7 @@ impl Queue {
     /// Like [`Self::hold`], but the receipt of an earlier attempt counts too, if the new timeout is not shorter.
     ///
     /// # Errors
-    /// As [`Self::hold`].
+    /// Fails in the same cases as [`Self::hold`].
     pub async fn hold_any_attempt(
         &self,
         receipts: &[Receipt],
@@ -449,7 +449,7 @@ impl Queue {
     /// many began to move.
     ///
     /// # Errors
-    /// As [`Self::delete`]. Some messages may have moved; the call may be repeated.
+    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be repeated.
     pub async fn redrive(&self, to: Option<QueueName>) -> Result<u64, StoreError> {
         self.check_work("redrive")?;
         to.as_ref().map_or(Ok(()), |to| self.access.check_writing(&to.topic()))?;

@@ -103,7 +103,7 @@ impl Access {
     /// without a matching record are skipped.
     ///
     /// # Errors
-    /// As [`Self::push_batches`].
+    /// Fails in the same cases as [`Self::push_batches`].
     pub fn push_watched(
         &self,
         live: &mut Live,

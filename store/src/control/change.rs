@@ -165,7 +165,7 @@ fn removed(broker: BrokerId) -> String {
 /// Replaces a lost broker with a new one.
 ///
 /// # Errors
-/// As [`add`] and [`remove`], and when the broker to be replaced is alive.
+/// Fails in the same cases as [`add`] and [`remove`], and when the broker to be replaced is alive.
 async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) -> ChangeResult {
     if dead == broker {
         return Err(StoreError::Invalid(format!(

@@ -33,7 +33,7 @@ pub(super) async fn forget_consumer(store: &Store, id: &str) -> Result<String, S
 /// Sets the positions of a persistent consumer back to `positions`.
 ///
 /// # Errors
-/// As [`forget_consumer`].
+/// Fails in the same cases as [`forget_consumer`].
 pub async fn rewind_consumer(
     store: &Store,
     id: &str,

@@ -22,7 +22,7 @@ use crate::store::Store;
 /// null payloads.
 ///
 /// # Errors
-/// As [`raise`].
+/// Fails in the same cases as [`raise`].
 pub async fn allow_headers(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_HEADERS).await
 }
@@ -30,7 +30,7 @@ pub async fn allow_headers(store: &Store) -> Result<(), StoreError> {
 /// Raises the cluster's format level so that its metadata may hold accounts and sessions.
 ///
 /// # Errors
-/// As [`raise`].
+/// Fails in the same cases as [`raise`].
 pub async fn allow_accounts(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_ACCOUNTS).await
 }
@@ -38,7 +38,7 @@ pub async fn allow_accounts(store: &Store) -> Result<(), StoreError> {
 /// Raises the cluster's format level so that it may have queues.
 ///
 /// # Errors
-/// As [`raise`].
+/// Fails in the same cases as [`raise`].
 pub async fn allow_queues(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_QUEUES).await
 }
@@ -46,7 +46,7 @@ pub async fn allow_queues(store: &Store) -> Result<(), StoreError> {
 /// Raises the cluster's format level so that it keeps saved states, retained records and gapless sequences.
 ///
 /// # Errors
-/// As [`raise`].
+/// Fails in the same cases as [`raise`].
 pub async fn allow_states(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_STATES).await
 }

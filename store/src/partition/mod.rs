@@ -283,7 +283,7 @@ impl Partitions {
     /// Returns the partition that holds a queue.
     ///
     /// # Errors
-    /// As [`Self::find`].
+    /// Fails in the same cases as [`Self::find`].
     pub fn of_queue(&self, name: &str) -> Result<&Partition, StoreError> {
         self.find(QueueName::partition_of(name, self.partitioner.partitions()))
     }

@@ -60,7 +60,7 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
 /// Reads the one batch that holds an offset.
 ///
 /// # Errors
-/// As [`read`].
+/// Fails in the same cases as [`read`].
 pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, StoreError> {
     read_up_to(partition, offset, partition.end(), 1)
 }
@@ -68,7 +68,7 @@ pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, Sto
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
 ///
 /// # Errors
-/// As [`read`].
+/// Fails in the same cases as [`read`].
 pub fn read_up_to(
     partition: &Partition,
     from: Offset,

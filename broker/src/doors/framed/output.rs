@@ -50,7 +50,7 @@ impl Output {
     /// Writes one message. The output buffer must be empty.
     ///
     /// # Errors
-    /// As [`Self::send`].
+    /// Fails in the same cases as [`Self::send`].
     pub async fn send_only(&mut self, bytes: Vec<u8>) -> io::Result<()> {
         self.bytes = bytes;
         self.send().await
@@ -59,7 +59,7 @@ impl Output {
     /// Writes all bytes, and ends the output.
     ///
     /// # Errors
-    /// As [`Self::send`].
+    /// Fails in the same cases as [`Self::send`].
     pub async fn close(&mut self) -> io::Result<()> {
         self.send().await?;
         self.writing.shutdown().await

@@ -47,7 +47,7 @@ enum Work {
     Other(Bytes, Option<OwnedSemaphorePermit>),
 }
 
-/// Work with its share of the connection's memory.
+/// A queued request, and the permit that counts its size against the connection's memory limit.
 type Queued = (Work, OwnedSemaphorePermit);
 
 /// Serves one client, which has connected to the listener with this number.

@@ -83,7 +83,7 @@ pub(super) fn in_handle(queue: &QueueName, handle: &str) -> Option<Receipt> {
     receipt.parse::<Receipt>().ok().filter(|receipt| receipt.count == 1)
 }
 
-/// Returns the error for a handle that this broker cannot have given out.
+/// Returns the error for a receipt handle that is not valid.
 pub(super) fn invalid_handle() -> Fault {
     Fault::new(Code::ReceiptHandleIsInvalid, "The input receipt handle is invalid.")
 }
