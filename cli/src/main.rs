@@ -69,7 +69,7 @@ enum Daemon {
     /// Run a broker
     Broker(Box<BrokerArgs>),
     /// Measure this machine or container, and send the samples to a broker
-    Producer(ProducerArgs),
+    Producer(Box<ProducerArgs>),
     /// Read metrics, check them against rules, and send alerts
     Consumer(Box<ConsumerArgs>),
 }
@@ -193,7 +193,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Serve(args) => up::serve::run(&args, log),
         Command::Up(args) => up::run(&args, log),
         Command::Daemon(Daemon::Broker(args)) => aklight_broker::run(*args),
-        Command::Daemon(Daemon::Producer(args)) => aklight_producer::run(args),
+        Command::Daemon(Daemon::Producer(args)) => aklight_producer::run(*args),
         Command::Daemon(Daemon::Consumer(args)) => aklight_consumer::run(*args),
         Command::Work(args) => work::run(&args),
         Command::Stress(args) => aklight_stress::run(args),
