@@ -227,6 +227,11 @@ fn services_wait_for_a_missing_right() {
     scene.add_key("web1", &writes);
     scene.add_key("watch", &[&others[..], &["read consumers/#", "read metrics/#"]].concat());
     let _running = (scene.producer("web1"), scene.consumer("watch"));
+    // The producer may be refused before it has measured anything. The right must come after the first sample.
+    wait_until("a sample is spooled", || {
+        let mut files = fs::read_dir(scene.path("spool")).into_iter().flatten().flatten();
+        files.any(|file| file.path().extension().is_some_and(|extension| extension == "spool"))
+    });
     for (id, rights) in [
         ("web1", [&writes[..], &["producer web1.*"]].concat()),
         ("watch", [&others[..], &["viewer"]].concat()),
