@@ -18,6 +18,7 @@ mod memory;
 mod opening;
 pub mod places;
 mod runtime;
+mod sending;
 pub mod tls;
 
 pub use broker::{Broker, StartError, run};

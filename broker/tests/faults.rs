@@ -169,6 +169,26 @@ fn a_client_that_never_reads_is_cut_off_and_holds_nobody_up() {
     assert_eq!(quick.ask("PING|x"), "PONG|x");
 }
 
+#[test]
+fn a_client_that_reads_slowly_is_not_cut_off() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = BrokerProcess::start_with(folder.path(), &["--slow-client-seconds", "4"]);
+    let (mut slow, mut producer) = (broker.connect(), broker.connect());
+    assert_eq!(slow.ask("SUBSCRIBE|t"), "OK");
+    let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..200).for_each(|_| assert!(producer.ask(&line).starts_with("ACK|"))));
+        for n in 0..200 {
+            let line = slow.line().expect("pushed");
+            assert!(line.starts_with(&format!("MESSAGE|t|{n}|")), "{line:.100}");
+            // These pauses make the client slow. In 4 s it reads less than a third of a send buffer of 4 MiB.
+            if n < 32 {
+                std::thread::sleep(Duration::from_millis(250));
+            }
+        }
+    });
+}
+
 fn resident_bytes(pid: u32) -> u64 {
     let statm = fs::read_to_string(format!("/proc/{pid}/statm")).expect("it runs");
     let pages: u64 = statm.split(' ').nth(1).and_then(|p| p.parse().ok()).expect("a number");

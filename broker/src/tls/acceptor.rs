@@ -17,7 +17,6 @@ use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, ReadBuf, Take,
 };
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -25,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::configs::SharedConfigs;
 use crate::places::Place;
+use crate::sending::{self, Sending};
 
 /// The first byte of a TLS connection: the content type "handshake" (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
@@ -46,7 +46,7 @@ pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A connection whose handshake is complete.
-type Encrypted = TlsStream<Join<Rationed, OwnedWriteHalf>>;
+type Encrypted = TlsStream<Join<Rationed, Sending>>;
 
 /// The reading half of a socket, which yields only a few bytes until the handshake is complete.
 pub struct Rationed {
@@ -106,7 +106,7 @@ impl Accepted {
     ) -> (Box<dyn AsyncRead + Send + Sync + Unpin>, Box<dyn AsyncWrite + Send + Sync + Unpin>) {
         match self {
             Self::Plain(socket) => {
-                let (reading, writing) = socket.into_split();
+                let (reading, writing) = sending::split(socket);
                 (Box::new(reading), Box::new(writing))
             }
             Self::Tls(stream) => {
@@ -187,7 +187,7 @@ pub(super) async fn handshake(
     config: Arc<ServerConfig>,
 ) -> io::Result<Accepted> {
     socket.set_nodelay(true)?;
-    let (reading, writing) = socket.into_split();
+    let (reading, writing) = sending::split(socket);
     let reading: Box<dyn AsyncRead + Send + Sync + Unpin> = Box::new(reading);
     let reading = Rationed { socket: reading.take(HANDSHAKE_BYTES_MAX), has_paused: false };
     let limited = tokio::io::join(reading, writing);

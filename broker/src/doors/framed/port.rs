@@ -33,8 +33,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long a connection must be silent before TCP checks whether the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The kernel takes no more output while it has this many unsent bytes. By default it takes megabytes, and accepts more
-/// only when a third of them is sent. A client that reads slowly would then look like one that does not read at all.
+/// The kernel takes no more output while it has this many unsent bytes. By default it takes megabytes. For a client
+/// that reads slowly, the answer to a ping would wait behind them.
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// The minimum time between two warnings about clients. A client may repeat its mistake many times a second.

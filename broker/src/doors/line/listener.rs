@@ -36,6 +36,7 @@ use super::login::{self, Admitted};
 use super::outbox::{Outbox, Writing};
 use super::worker::Worker;
 use crate::places::{Noting, Place, Places};
+use crate::sending;
 use crate::tls::{Accepted, Acceptor};
 
 /// How long the broker keeps reading a client's input after the broker has ended the connection. If the socket were
@@ -198,7 +199,7 @@ async fn enter(
             return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(())).map(|()| None);
         }
         // The halves of a plain socket are not boxed twice, because every read and write passes through them.
-        Accepted::Plain(socket) => noting(socket.into_split(), place),
+        Accepted::Plain(socket) => noting(sending::split(socket), place),
         encrypted @ Accepted::Tls(_) => noting(encrypted.split(), place),
     };
     log_in(reading, writing, door, place).await
