@@ -9,7 +9,7 @@ use crate::denial::Denial;
 use crate::rights::{Grant, Rights};
 use crate::secret::random_bytes;
 
-/// The key that may do everything. Whoever has the cluster's secret can derive it. It cannot be changed or deleted.
+/// The key with all rights. It is derived from the cluster's secret, and cannot be changed or deleted.
 pub const ROOT: &str = "root";
 
 /// The key with the role `producer` that exists from the first start.
@@ -18,7 +18,7 @@ pub const PRODUCER_KEY: &str = "producer";
 /// The key with the role `consumer` that exists from the first start.
 pub const CONSUMER_KEY: &str = "consumer";
 
-/// The name of every client of an open broker.
+/// The name of every client of an open broker (a broker that requires no login).
 pub(crate) const ANYBODY: &str = "anybody";
 
 /// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
@@ -75,7 +75,7 @@ pub struct Account {
     /// The limits.
     #[serde(default)]
     pub limits: AccountLimits,
-    /// The account that has created this one, unless that was an administrator of everything.
+    /// The account that created this account. `None` if the creator was a full administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
     /// A number that changes with the password or the key's secret. Credentials of another generation are invalid. It
@@ -118,7 +118,7 @@ impl Account {
         }
     }
 
-    /// Returns a copy that is to be changed.
+    /// Returns a copy with a new revision, for the caller to change.
     pub(crate) fn revised(&self) -> Self {
         Self { revision: random_number(), held: OnceLock::new(), ..self.clone() }
     }

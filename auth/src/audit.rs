@@ -3,9 +3,9 @@
 //! Entries wait here in a bounded queue until the store writes them to [`AUDIT_TOPIC`]. An entry never contains a
 //! secret, or the name of an account that does not exist, because that may be a password in the wrong field.
 //!
-//! Strangers must not be able to fill the disk, or to make retention delete other records. So refusals are recorded up
-//! to a rate, and so are the actions of accounts that are not administrators. The next entry says how many were left
-//! out. These entries can take only half of the queue, so that they cannot push out the entry of an administrator.
+//! Unknown clients must not be able to fill the disk, or to make retention delete other records. So the entries for
+//! refusals, and for the actions of accounts that are not administrators, are rate-limited. The next entry says how
+//! many were left out. Rate-limited entries can take only half of the queue, which leaves room for administrators.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -93,7 +93,7 @@ impl Audit {
         self.push(Some(who), from, action, None, QUEUE_MAX);
     }
 
-    /// Like [`Self::allowed`], for an account that is not trusted with the space of the log.
+    /// Like [`Self::allowed`], but rate-limited, so that the account cannot flood the audit log.
     pub(crate) fn allowed_up_to_a_rate(&self, who: &str, from: IpAddr, action: &str) {
         match self.actions_of_one.take(&who.to_owned()) {
             Ok(()) => self.push(Some(who), from, action, None, QUEUE_MAX / 2),

@@ -25,12 +25,12 @@ const YEAR_SECONDS: u64 = 365 * 24 * 3600;
 /// How long a broker's certificate is valid after it was issued.
 const VALID_SECONDS: u64 = 10 * YEAR_SECONDS;
 
-/// A clock that shows a time outside this range is wrong, and the nearest time in the range is used. The range begins
-/// with the year 2026, and ends long before the last year that a certificate can name.
+/// The range of plausible times. A time outside it comes from a wrong clock, and is clamped to the range. The range
+/// begins with the year 2026, and ends long before the last year that a certificate can name.
 const NOW_MIN: u64 = 1_767_225_600;
 const NOW_MAX: u64 = 7000 * YEAR_SECONDS;
 
-/// The DER encoding of a private key of P-256 before and after its 32 bytes (RFC 5915, section 3).
+/// The DER bytes that come before and after the 32 bytes of a P-256 private key (RFC 5915, section 3).
 const KEY_HEAD: [u8; 7] = [0x30, 0x31, 0x02, 0x01, 0x01, 0x04, 0x20];
 const KEY_TAIL: [u8; 12] = [0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
 

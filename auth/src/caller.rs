@@ -1,7 +1,7 @@
-//! A client that has passed the gate.
+//! A client that the gate has authenticated and admitted.
 //!
-//! A caller remembers who the client is, not what it may do. [`Caller::rights`] looks that up each time, which takes
-//! about as long as a lookup in a map. Code that serves a client for long asks once for each batch of records.
+//! A caller holds the client's identity, but not its rights. [`Caller::rights`] looks the rights up each time, which
+//! takes about as long as a lookup in a map. Code that serves a long-lived connection calls it once per batch.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::known::{Identity, Known};
 use crate::rights::{Permission, Rights};
 use crate::throttle::{CountedConnection, Meter};
 
-/// How often a waiting caller looks at the clock, which may have been set while it waited.
+/// How often [`Caller::revoked`] checks whether a token has expired. It polls because the system clock may be set.
 const CLOCK_EVERY: Duration = Duration::from_secs(1);
 
 /// The client that makes a request. Only the [`Gate`](crate::Gate) creates one.
@@ -30,7 +30,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns the name of the account, or `None` if the broker is open and has not asked.
+    /// Returns the name of the account, or `None` for an anonymous client of an open broker.
     #[must_use]
     pub fn account_name(&self) -> Option<&str> {
         self.identity.as_ref().map(|identity| identity.name.as_str())
@@ -107,7 +107,7 @@ impl Caller {
         denial
     }
 
-    /// Waits until the caller's credential has expired or was revoked. A door then ends the connection.
+    /// Waits until the caller's credential has expired or was revoked. The protocol handler then ends the connection.
     pub async fn revoked(&self) -> Denial {
         let Some(identity) = &self.identity else { return std::future::pending().await };
         let mut view = self.known.view.subscribe();
@@ -115,7 +115,7 @@ impl Caller {
             if let Err(denial) = self.rights() {
                 return self.refuse("stay connected", denial);
             }
-            // The results say nothing: the sender lives as long as this caller, and the loop checks the time itself.
+            // The results are ignored: the channel stays open while this caller exists, and the loop checks the time.
             match identity.token {
                 Some(_) => drop(timeout(CLOCK_EVERY, view.changed()).await),
                 None => drop(view.changed().await),
@@ -171,8 +171,8 @@ impl Caller {
         self.identity.is_some() && self.meter().is_some()
     }
 
-    /// Waits until the limits of the account allow `requests` requests of together `bytes` bytes. This is for a
-    /// protocol in which TCP makes the client wait.
+    /// Waits until the account's limits allow `requests` requests with a total of `bytes` bytes. This is for
+    /// protocols in which the client is slowed down by TCP backpressure.
     pub async fn pace(&self, mut requests: u64, mut bytes: u64) {
         // The limits are looked up in each round, so a limit that is raised ends a long wait.
         while (requests, bytes) != (0, 0)

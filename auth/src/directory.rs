@@ -36,7 +36,7 @@ pub struct Session {
 pub enum DirectoryChange {
     /// Creates or changes an account.
     Put {
-        /// The account as it is to be.
+        /// The new state of the account.
         account: Account,
         /// The revision that the change was checked against, or `None` for a new account.
         replaces: Option<u64>,
@@ -83,7 +83,7 @@ impl Default for Directory {
 }
 
 impl Directory {
-    /// Whether nothing was ever changed.
+    /// Whether no change has been applied yet.
     #[must_use]
     pub const fn is_new(&self) -> bool {
         self.applied.is_none()

@@ -4,8 +4,8 @@
 //! existing keys. A closed gate admits keys, signatures, access tokens and sessions. The address of a client decides
 //! nothing, because a proxy or a container engine replaces it.
 //!
-//! Guesses at passwords are limited. Guesses at keys and tokens are not: they cannot succeed, and a limit would let one
-//! stranger lock out all programs behind the same proxy.
+//! Password attempts are rate-limited. Attempts with keys and tokens are not, because these cannot be guessed, and a
+//! limit would let one attacker lock out all programs behind the same proxy.
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -28,10 +28,10 @@ use crate::sigv4::Signature;
 use crate::throttle::{Meters, Rates, network};
 use crate::token::{Claims, Purpose};
 
-/// How often a name may be tried with a password in a minute, unless another number is configured.
+/// The default limit on password attempts for one account name, per minute.
 pub const LOGINS_A_MINUTE: NonZeroU32 = NonZeroU32::new(10).expect("not zero");
 
-/// An address may try this many times as often as a name, because several people may share it.
+/// The limit on password attempts from one address is this many times that for one name. People may share an address.
 const PEOPLE_AN_ADDRESS: NonZeroU32 = NonZeroU32::new(3).expect("not zero");
 
 /// The settings of a gate.
@@ -41,7 +41,7 @@ pub struct GateConfig {
     pub is_open: bool,
     /// The cluster's secrets. An open broker needs none.
     pub secrets: Option<Secrets>,
-    /// How often a name may be tried with a password in a minute.
+    /// The limit on password attempts for one account name, per minute.
     pub logins_a_minute: NonZeroU32,
 }
 
@@ -50,7 +50,7 @@ impl GateConfig {
     pub const OPEN: Self = Self { is_open: true, secrets: None, logins_a_minute: LOGINS_A_MINUTE };
 }
 
-/// What a client presents. This type has no `Debug`, so that a secret cannot reach a log by accident.
+/// The credential that a client presents. This type has no `Debug`, so that a secret cannot reach a log by accident.
 #[derive(Clone, Copy)]
 pub enum Credential<'a> {
     /// Nothing.
@@ -85,7 +85,7 @@ impl<'a> Credential<'a> {
 /// A client's attempt to be admitted.
 #[derive(Clone, Copy)]
 pub struct Attempt<'a> {
-    /// What the client presents.
+    /// The client's credential.
     pub credential: Credential<'a>,
     /// The client's address.
     pub from: IpAddr,
@@ -164,7 +164,7 @@ impl Gate {
         self.known.audit.take().await
     }
 
-    /// Records in the audit log that a door has refused a client before it presented a credential.
+    /// Records in the audit log that a protocol handler refused a client before the client presented a credential.
     pub fn refuse(&self, from: IpAddr, action: &str, denial: &Denial) {
         self.known.audit.refused(None, from, action, denial);
     }
@@ -239,7 +239,7 @@ impl Gate {
         Ok(Identity { name, generation, secret: Some(secret), token })
     }
 
-    /// Returns the account that a refused credential names, if it exists or the cluster has signed its name.
+    /// Returns the account name in a refused credential, if the account exists or the token has a valid signature.
     fn claimed(&self, credential: Credential<'_>) -> Option<String> {
         let signed = |token, purpose| Claims::verify(token, purpose, &self.secrets(), 0).ok();
         match credential {
@@ -264,7 +264,7 @@ impl Gate {
     /// When the name or the password is wrong, or there were too many attempts.
     pub async fn log_in(&self, from: IpAddr, name: &str, password: &str) -> Result<Caller, Denial> {
         const ACTION: &str = "log in with a password";
-        // All invalid names are counted as one, and none of them has an account.
+        // All invalid names become the empty name. They share one rate limit, and no account has that name.
         let name = normal_name(name).unwrap_or_default();
         let caller = self.check_password(from, &name, password).await.inspect_err(|denial| {
             self.known.audit.refused(self.existing(&name).as_deref(), from, ACTION, denial);
@@ -323,8 +323,8 @@ impl UsedLink {
     }
 }
 
-/// Returns the identity of a key. `fits` is given each secret that the key may have, and says whether the client has
-/// proven that it knows it. The work is the same whether or not the key exists.
+/// Returns the identity of a key. `fits` is called with each secret that the key may have, and returns whether the
+/// client has proven that it knows that secret. The work is the same whether or not the key exists.
 fn key(view: &View, id: &str, fits: impl Fn(&str) -> bool) -> Result<Identity, Denial> {
     let generation = if id == ROOT {
         Some(0)

@@ -1,4 +1,4 @@
-//! What the gate and all callers of a broker share: the secrets, the accounts, the limits and the audit log.
+//! The state that the gate and all callers of a broker share: the secrets, the accounts, the limits and the audit log.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(crate) struct View {
 
 pub(crate) struct Known {
     pub(crate) view: watch::Sender<View>,
-    /// Whether the secret is in a file. If not, the broker has drawn one that lasts until it ends.
+    /// Whether the cluster's secret is in a file. If not, the broker uses a random secret that is lost when it exits.
     pub(crate) has_secret: bool,
     pub(crate) clock: SharedClock,
     pub(crate) audit: Audit,
@@ -43,7 +43,7 @@ impl Known {
     }
 }
 
-/// What a credential has proven.
+/// The identity that a client has proven with its credential.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) name: String,
@@ -54,7 +54,7 @@ pub(crate) struct Identity {
     pub(crate) token: Option<TokenUse>,
 }
 
-/// The token by which a caller is known.
+/// The token with which a caller has authenticated.
 #[derive(Debug)]
 pub(crate) struct TokenUse {
     pub(crate) purpose: Purpose,

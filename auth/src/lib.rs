@@ -10,8 +10,8 @@
 //!                 └────────┴────▶ audit
 //! ```
 //!
-//! Only the [`Gate`] creates a [`Caller`], and the store does nothing for a client without one. A `Caller` does not
-//! hold rights. It looks them up whenever they are needed, so a revocation also reaches open connections.
+//! Only the [`Gate`] creates a [`Caller`], and the store requires a `Caller` for every client request. A `Caller` does
+//! not hold rights. It looks them up whenever they are needed, so a revocation also reaches open connections.
 
 mod account;
 mod audit;

@@ -1,11 +1,11 @@
-//! What a caller may see and change of accounts and sessions.
+//! The management of accounts and sessions: which of them a caller may see and change.
 //!
 //! The functions here check a request and return a [`DirectoryChange`]. The store writes it to the metadata.
 //!
-//! To manage an account includes to see its key and to make a link for it. So an administrator manages only accounts
-//! whose rights it could grant itself. An administrator with less than the role `admin` must also have created the
-//! account, and nobody else may change that account's rights. Otherwise it could keep a credential of the account, and
-//! gain the rights that somebody gives to the account later.
+//! The manager of an account can see its key and make a login link for it. So an administrator manages only accounts
+//! whose rights it could grant itself. A limited administrator (one without the role `admin`) must also have created
+//! the account, and nobody else may change that account's rights. Otherwise the limited administrator could keep a
+//! credential of the account, and gain the rights that somebody gives to the account later.
 
 use std::sync::Arc;
 
@@ -156,8 +156,8 @@ impl Caller {
         Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
     }
 
-    /// Prepares a change of a key that gives it a new secret. Also returns the new key as `id.secret`. A key that
-    /// renews itself could not ask for that afterwards.
+    /// Prepares a change that gives a key a new secret. Also returns the new key as `id.secret`, because a caller that
+    /// renews its own key loses its login, and could not ask for the new key afterwards.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::edit`].
@@ -253,8 +253,8 @@ impl Caller {
     pub fn link_for(&self, name: &str, url: &str) -> Result<String, Denial> {
         let (name, generation) = if name == ROOT {
             self.need_secret()?;
-            // A session or token of `root` gets no link. It could renew itself for ever, and `root` has no generation
-            // number with which to revoke it.
+            // A caller with a session or token of `root` gets no link. It could otherwise renew its session for ever,
+            // and `root` has no generation number with which to revoke the session.
             if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
                 let text = "a link for root needs the key root: run `aklight login-link` on the broker's machine";
                 return Err(self.refuse("make a link for root", Denial::Forbidden(text.to_owned())));
@@ -270,8 +270,8 @@ impl Caller {
         Ok(token::link(url, &claims.sign(&self.known.view().secrets)))
     }
 
-    /// Returns the claims of a new token. A token is not issued for another token, because a stolen one could then be
-    /// renewed for ever.
+    /// Returns the claims of a new token. A caller that has presented a token gets no new token, because a stolen token
+    /// could otherwise be renewed for ever.
     fn claims(&self, purpose: Purpose) -> Result<Claims, Denial> {
         let generation = match self.identity.as_deref() {
             Some(Identity { token: Some(_), .. }) => {
@@ -304,7 +304,7 @@ impl Caller {
         Ok(NewSession { change: DirectoryChange::LogIn { session, link }, token })
     }
 
-    /// Returns the id of the session by which the caller is known.
+    /// Returns the id of the session with which the caller has authenticated.
     #[must_use]
     pub fn session(&self) -> Option<&str> {
         let token = self.identity.as_ref()?.token.as_ref()?;

@@ -26,8 +26,8 @@ const MAPPED_BYTES: usize = 33 << 20;
 /// The lengths of a password in characters. NIST SP 800-63B asks for at least 8, and for room for 64.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 
-/// A hash with the usual costs that no known password has. It is checked if a name has no password, so that the time
-/// of the answer does not reveal which names exist.
+/// A dummy hash with the usual costs, which matches no known password. It is checked if a name has no password, so that
+/// the response time does not reveal which names exist.
 const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 /// Computes hashes, a few at a time.

@@ -1,4 +1,4 @@
-//! What an account may do. Rights only allow; there are no rules that deny.
+//! The rights of an account. Rights only allow; there are no rules that deny.
 //!
 //! | a grant | allows |
 //! |---|---|
@@ -203,7 +203,7 @@ impl From<Grant> for String {
     }
 }
 
-/// All that a caller may do at one moment. Cloning is cheap. The default is unlimited.
+/// The rights of a caller at one moment. Cloning is cheap. The default is unlimited.
 #[derive(Debug, Clone, Default)]
 pub struct Rights(Option<Arc<Held>>);
 
@@ -236,7 +236,7 @@ impl Rights {
         self.0.is_none()
     }
 
-    /// Whether the two are the same object. If so, a decision that was cached for one is valid for the other.
+    /// Whether `self` and `other` are the same object. If so, a decision that was cached for one is valid for both.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)

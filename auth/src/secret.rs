@@ -18,7 +18,7 @@ use aws_lc_rs::{hkdf, hmac};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
-/// The name of the file in a broker's data folder, if `--cluster-secret-file` names no other.
+/// The name of the secret file in a broker's data folder. `--cluster-secret-file` overrides it.
 pub const SECRET_FILE: &str = "cluster.secret";
 
 const SALT: &[u8] = b"aklight cluster secret 1";

@@ -89,14 +89,14 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The rates of one account.
+/// The rate limiters of one account.
 pub(crate) struct Meter {
     limits: AccountLimits,
     pub(crate) requests: Option<Rate>,
     pub(crate) bytes: Option<Rate>,
 }
 
-/// What the accounts use at this broker.
+/// The rate limiters and connection counts of all accounts at this broker.
 pub(crate) struct Meters {
     clock: SharedClock,
     meters: Mutex<HashMap<String, Arc<Meter>>>,
@@ -110,7 +110,7 @@ impl Meters {
         Self { clock, meters: Mutex::default(), connections: Arc::default() }
     }
 
-    /// Returns the rates of an account, or `None` if it has no limit on a rate. New limits begin with a full burst.
+    /// Returns an account's rate limiters, or `None` if it has no rate limit. New limits begin with a full burst.
     pub(crate) fn of(&self, name: &str, limits: AccountLimits) -> Option<Arc<Meter>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut meters = self.meters.lock();

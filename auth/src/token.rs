@@ -25,7 +25,7 @@ pub const SESSION_SECONDS: u64 = 30 * 24 * 3600;
 
 const ISSUER: &str = "aklight";
 
-/// The maximum length of a token in bytes. Ours have less than half of this.
+/// The maximum length of a token in bytes. The tokens that a broker issues are less than half as long.
 const TOKEN_BYTES_MAX: usize = 1024;
 
 /// What a token is for.
@@ -147,7 +147,7 @@ impl Secrets {
     }
 
     /// Returns a link that logs a browser in as `root`, once and within an hour of `now` (Unix seconds). `url` is the
-    /// address of the page. The token stands behind the `#`, which a browser sends to no server and no proxy.
+    /// address of the page. The token follows the `#`, because a browser does not send that part to a server or proxy.
     #[must_use]
     pub fn login_link(&self, url: &str, now: u64) -> String {
         link(url, &Claims::new(Purpose::Link, ROOT, 0, now).sign(self))

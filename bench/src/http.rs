@@ -6,7 +6,7 @@ use memchr::memmem;
 
 use crate::load::number_of;
 
-/// Returns the head of an answer in lower case, with its empty line, or `None` if it is incomplete.
+/// Returns the header of an answer in lower case, including the final empty line, or `None` if it is incomplete.
 fn head(bytes: &[u8]) -> anyhow::Result<Option<String>> {
     let Some(end) = memmem::find(bytes, b"\r\n\r\n") else { return Ok(None) };
     ensure!(bytes.starts_with(b"HTTP/1.1 200 "), "the broker answers {}", bytes.escape_ascii());

@@ -166,11 +166,11 @@ pub trait Queue {
     /// Creates the encoder and parser for a connection that sends messages. The only topic of `load` is [`QUEUE`].
     fn sender(&self, load: &Arc<Load>) -> Box<dyn Publisher>;
 
-    /// Creates the encoder and parser for a connection that receives and finishes messages.
+    /// Creates the encoder and parser for a connection that receives messages and marks them as finished.
     fn worker(&self) -> Box<dyn Worker>;
 }
 
-/// Encodes the requests of a connection that receives and finishes messages, and parses the answers.
+/// Encodes the requests and parses the answers of a worker, which receives messages and finishes (acknowledges) them.
 pub trait Worker {
     /// Prepares a new connection, if the server asks for that.
     ///

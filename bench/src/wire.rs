@@ -21,7 +21,7 @@ const PAGE: usize = 4_096;
 /// The number of bytes that are collected for one write.
 pub const WRITE_BYTES: usize = 64 << 10;
 
-/// The maximum number of already sent bytes that stay at the front of the output buffer. Above it, they are removed.
+/// The maximum number of already sent bytes at the front of the output buffer. If there are more, they are removed.
 const SENT_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of bytes of one read.

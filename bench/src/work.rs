@@ -109,7 +109,8 @@ pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measure {
 pub const SERVER_CPU: &str = "server CPU a record";
 /// The name of the figure for the bench's processor time.
 pub const CLIENT_CPU: &str = "client CPU a record";
-/// The name of the server's processor time in rows that show it on a line of its own, because it has a goal.
+/// The name of the figure for the server's processor time per message. Rows that have a goal for this time use this
+/// name, so that the report shows the figure on a line of its own.
 pub const MESSAGE_CPU: &str = "CPU a message";
 /// The name under which the server's peak memory use is reported.
 pub const PEAK_MEMORY: &str = "peak memory";

@@ -164,7 +164,7 @@ impl Broker {
         let (id, folder) = (config.broker, config.data_dir.display().to_string());
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
-        // The start of the node may take long, because it reads the logs. Meanwhile, a separate task refuses clients.
+        // Starting the node may take long, because the node reads the logs. Meanwhile, a separate task refuses clients.
         let turning_away = AbortOnDropHandle::new(tokio::spawn(line::turn_away(listener.clone())));
         let node = Node::start(config, addresses, environment, door, telemetry).await?;
         drop(turning_away);
@@ -252,7 +252,7 @@ impl Guests {
         1 + usize::from(!self.kafka.is_empty()) + usize::from(!self.mqtt.is_empty())
     }
 
-    /// Returns the future that serves both doors until the broker stops.
+    /// Returns the future that serves Kafka and MQTT clients until the broker stops.
     fn serve(
         self,
         store: &Arc<Store>,
@@ -281,7 +281,7 @@ impl Guests {
     }
 }
 
-/// Returns the real disk with the given clock, network and gate.
+/// Returns an environment with the real disk and the given clock, network and authentication gate.
 fn environment(
     clock: SharedClock,
     transport: Arc<dyn PeerTransport>,
@@ -425,7 +425,7 @@ fn spare_files(needed: u64) -> usize {
 }
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
-/// connections that the system allows for each of the `doors`.
+/// connections that the system allows for each protocol. `doors` is the number of protocols.
 fn allow_files(connections: usize, doors: usize, others: u64, events: &Events) -> usize {
     let wanted = (connections * doors) as u64 + others;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return connections };

@@ -192,7 +192,7 @@ pub struct BrokerConfig {
     pub allow_faults: bool,
     /// The `host` or `host:port` that clients are told to connect to.
     pub advertise: Option<String>,
-    /// The doors for Kafka and MQTT.
+    /// The settings for Kafka and MQTT clients.
     pub doors: DoorConfig,
     /// The limits for clients.
     pub limits: Limits,
@@ -228,7 +228,7 @@ pub struct HttpConfig {
     pub is_insecure: bool,
     /// Whether plain text is refused (`--tls required`).
     pub requires_tls: bool,
-    /// Whether the broker has a certificate of the user's own (`--tls-cert`).
+    /// Whether the user has supplied a certificate (`--tls-cert`).
     pub has_own_certificate: bool,
 }
 
@@ -252,7 +252,7 @@ impl BrokerArgs {
     /// Checks the settings.
     ///
     /// # Errors
-    /// When there are mistakes. The error lists all of them, each with what to write instead.
+    /// When there are mistakes. The error lists all of them, each with advice on how to correct it.
     pub fn resolve(&self) -> Result<BrokerConfig, ConfigErrors> {
         let mut wrong = self.security.mistakes();
         let mut check = |holds: bool, text: &str| {
@@ -318,7 +318,7 @@ impl BrokerArgs {
         }
     }
 
-    /// Returns the value of `--consumer-expiry`, or `None` if it is not a time.
+    /// Returns the value of `--consumer-expiry`, or `None` if it is not a valid duration.
     fn expiry(&self) -> Option<Duration> {
         humantime::parse_duration(&self.consumer_expiry).ok()
     }

@@ -1,4 +1,4 @@
-//! Decides at the start whether a broker is open or closed, finds its secret, and tells the user.
+//! Decides at startup whether a broker is open or closed (clients must log in), finds its secret, and tells the user.
 //!
 //! | the broker | is |
 //! |---|---|
@@ -6,9 +6,9 @@
 //! | listens on loopback only, on all its ports | open, unless it has `--closed` |
 //! | is reachable from other machines | closed |
 //!
-//! A closed broker needs a secret. A broker that runs alone creates it. One of several refuses to start without it,
-//! because a secret of its own would separate it from the others. An open broker uses a secret if it finds one, for
-//! TLS.
+//! A closed broker needs a secret. A broker that runs alone creates it. A broker with peers refuses to start without
+//! it, because a secret of its own would separate the broker from the others. An open broker uses a secret for TLS, if
+//! it finds one.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -44,7 +44,7 @@ pub enum OpeningError {
 
 /// How a broker admits its clients.
 pub(crate) struct Opening {
-    /// The broker's gate.
+    /// The gate, which authenticates the broker's clients.
     pub(crate) gate: Arc<Gate>,
     /// The files and names from which the broker's certificates are made.
     pub(crate) sources: Sources,
@@ -52,7 +52,7 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// Applies the table above. `advertised` is the address that clients are told to connect to.
+    /// Applies the table in the module comment. `advertised` is the address that clients are told to connect to.
     pub(crate) fn decide(
         config: &BrokerConfig,
         advertised: &str,
@@ -96,7 +96,7 @@ impl Opening {
         Ok(Self { gate: Gate::new(gate, clock), sources, is_alone })
     }
 
-    /// Says who may connect. `client` is the address of the port for clients.
+    /// Tells the user which clients may connect. `client` is the address of the port for clients.
     pub(crate) fn announce(&self, config: &BrokerConfig, client: SocketAddr, events: &Events) {
         if config.security.insecure {
             events.warn(

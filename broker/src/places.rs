@@ -95,7 +95,7 @@ impl Places {
         Arc::new(Self { max, quiet_us, is_by_address: false, clock, state: Mutex::default() })
     }
 
-    /// Creates `max` places for clients that are not known yet. A new connection replaces an idle one of the address
+    /// Creates `max` places for clients that have not logged in. A new connection replaces an idle one of the address
     /// with the most places. So a flood from one address does not end the connection of a client that is about to
     /// send its credential.
     #[must_use]
@@ -263,7 +263,7 @@ impl Place {
         }
     }
 
-    /// Returns how long the client has not read the bytes that wait for it, or `None` if no bytes wait.
+    /// Returns for how long the client has not read its pending output, or `None` if no output is pending.
     #[must_use]
     pub fn stalled_for(&self) -> Option<Duration> {
         let (places, _) =

@@ -1,10 +1,10 @@
-//! Writes to a socket in such a way that a client that reads slowly can be told from one that does not read.
+//! Writes to a socket so that a client that reads slowly can be distinguished from a client that does not read.
 //!
 //! Linux reports a full socket as writable only when a third of its buffer is free, which can be more than a megabyte.
 //! A slow client may need minutes to read that much, and the doors would cut it off. But the socket accepts bytes as
 //! soon as it has any room. So a write that waits is retried regularly.
 //!
-//! A smaller buffer would also help. It would block a client that sends many requests before it reads the answers.
+//! A smaller buffer would also help, but it would block a client that sends many requests before it reads the answers.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

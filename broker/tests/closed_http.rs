@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use support::{BrokerProcess, PATIENCE, holds, wait_for, wait_until};
 
-// These lists repeat a part of the table on purpose: a route cannot be opened without a change of this file.
+// These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
 const FOR_EVERYBODY: [&str; 9] = [
     "GET /",
     "GET /page/{name}",
@@ -181,7 +181,7 @@ fn basic(key: &str) -> String {
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{id}:{secret}")))
 }
 
-/// Prometheus's API takes its questions by POST too.
+/// Whether the route is a query of the Prometheus API. Such a route only reads, even if its method is POST.
 fn is_query(route: &Route) -> bool {
     route.path.starts_with("/api/v1/") && route.path != "/api/v1/write"
 }
@@ -593,7 +593,7 @@ fn a_closed_broker_answers_under_any_name() {
 fn strangers_take_no_place_of_a_known_caller_and_little_memory() {
     let site = Site::closed();
     let request = format!("GET /auth/me HTTP/1.1\r\nHost: x\r\n{}\r\n", site.root());
-    // These are more connections than strangers can have.
+    // The test opens more connections than the limit for unauthenticated clients allows.
     let mut known = Vec::new();
     for _ in 0..80 {
         known.push(site.send(&request));
@@ -608,7 +608,7 @@ fn strangers_take_no_place_of_a_known_caller_and_little_memory() {
     drop(strangers);
     let mut long = site.send(&format!("GET /livez HTTP/1.1\r\nLong: {}\r\n\r\n", "x".repeat(8200)));
     read_until(&mut long, "HTTP/1.1 431");
-    // The refusal does not depend on a body that never comes.
+    // The broker must refuse the request even if its body never arrives.
     let mut endless =
         site.send("POST /fault HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999\r\n\r\n");
     read_until(&mut endless, "HTTP/1.1 401");
@@ -653,7 +653,7 @@ fn a_secret_appears_in_no_answer_log_line_or_file() {
     let mut said = String::new();
     let mut keep = |answer: Answer| said += &(answer.head + &answer.text);
     for canary in &canaries {
-        // Clients put secrets in the wrong place.
+        // These requests imitate clients that put a secret in the wrong place.
         for body in [
             json!(canary),
             json!({ canary: 1 }),

@@ -112,7 +112,7 @@ impl Owner {
         answer(try_http(broker.http, &self.head(request), &body.to_string()).expect("served"))
     }
 
-    /// Waits until the audit log has `count` refusals. Returns who was refused what.
+    /// Waits until the audit log has `count` refusals. Returns the caller and the action of each refusal.
     fn refusals(&self, broker: &BrokerProcess, count: usize) -> Vec<(Value, String)> {
         let mut root = self.root(broker.address);
         wait_until("the refusals are in the audit log", || {
@@ -287,7 +287,7 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
                 &owner.add_key(&broker, &json!({ "id": id, "rights": [right] })),
             )
         });
-    // A refusal for one queue does not hold for the next line.
+    // The refusal for one queue must not be applied to the next line, which names another queue.
     sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
     let ack = sender.line().expect("an answer");
     let id =
@@ -313,7 +313,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
         .into_iter()
         .for_each(|id| drop(cluster.process(id).wait_for_log("serves clients")));
     let new = json!({ "id": "shop", "rights": ["read #", "write #"] }).to_string();
-    // The first account needs a report from every broker of the format that it reads.
+    // The first account can be created only after every broker has reported which data format it can read.
     let created = wait_until("a key is created", || {
         Some(cluster.http(1, &owner.head("POST /auth/keys"), &new))
             .filter(|(status, _)| *status != 503)

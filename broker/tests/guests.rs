@@ -1,4 +1,4 @@
-//! The doors for Kafka and MQTT, with packets that no library would send in this order. `.ci/doors` runs real clients.
+//! Tests Kafka and MQTT with packets that no library would send in this order. `.ci/doors` runs real clients.
 
 #[path = "guests/frames.rs"]
 mod frames;
@@ -14,7 +14,7 @@ use aklight_common::ports;
 use support::{BrokerProcess, Nc, wait_for};
 use tempfile::TempDir;
 
-/// A broker with both doors.
+/// A broker that serves both Kafka and MQTT.
 struct Site {
     broker: BrokerProcess,
     kafka: SocketAddr,

@@ -536,7 +536,7 @@ fn last_finds_a_topic_that_is_being_written() {
     });
 }
 
-/// A broker looks at the definitions when it starts, and then once a minute.
+/// A broker checks the table definitions when it starts, and then once a minute. So the test restarts the broker.
 #[test]
 fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
     let (folder, broker) = broker();

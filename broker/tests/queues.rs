@@ -15,7 +15,7 @@ use tempfile::TempDir;
 /// With one partition, the ids of a test are known in advance.
 const ONE: [&str; 2] = ["--partitions", "1"];
 
-/// A wait that a test never reaches, and a timeout that never passes in a test.
+/// A wait time and a visibility timeout, in milliseconds. Both are so long that they never expire in a test.
 const LONG: &str = "20000|3600000";
 
 fn start(flags: &[&str]) -> (TempDir, BrokerProcess) {
@@ -404,7 +404,7 @@ fn insist(nc: &mut Nc, line: &str) -> String {
     wait_until(line, || Some(nc.ask(line)).filter(|answer| !answer.starts_with("ERR|unavailable|")))
 }
 
-/// Like `next`, but allows for elections. An answer that is lost in one only costs an attempt and a second.
+/// Like `next`, but allows for elections. An answer that is lost in an election only costs an attempt and a second.
 fn next_in_cluster(nc: &mut Nc, queue: &str) -> Task {
     let task = wait_until("a message is handed out", || {
         let lines = nc.listing(&format!("RECEIVE|{queue}|1|1000|1000"));
@@ -461,7 +461,7 @@ fn retention_carries_unfinished_messages_forward() {
     ok(&mut nc, "RETURN|jobs|2.1");
     let waiting = produce(&mut nc, "PRODUCE_WITH|by=me|$queue/jobs|g|waiting");
     let filler = format!("PRODUCE|other||{}", "x".repeat(100_000));
-    // The second round deletes the copies that the first one wrote.
+    // In the second round, retention deletes the copies of the messages that it made in the first round.
     for _ in 0..2 {
         let mark = produce(&mut nc, &filler);
         (0..35).for_each(|_| _ = produce(&mut nc, &filler));

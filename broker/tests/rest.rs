@@ -310,7 +310,7 @@ fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
             publish("a/x", n);
             assert_eq!(rare.record()["data"], n.to_string());
         }
-        // This stream begins further back than the broker remembers the places of the topic.
+        // This stream begins at an offset that is older than the broker's remembered positions of the topic's records.
         let mut late = client.subscribe(&format!("a/x?offset={}", any.id));
         for n in round..round + 20 {
             assert_eq!([&any.record()["data"], &late.record()["data"]], [&n.to_string(); 2]);
@@ -507,7 +507,7 @@ fn every_broker_of_a_cluster_takes_every_request() {
     for (n, first) in clients.iter().enumerate() {
         let (second, third, name) = (&clients[(n + 1) % 3], &clients[(n + 2) % 3], format!("n{n}"));
         for kind in ["topics", "queues"] {
-            // Status 409 is accepted too, because a retried request may find what its first attempt has created.
+            // Status 409 is accepted too, because the first attempt of a retried request may already have succeeded.
             let (status, answer) =
                 first.insist(&format!("POST /messages/{kind}"), &json!({"name": name}));
             assert!([201, 409].contains(&status), "{answer}");

@@ -258,7 +258,7 @@ fn tls_and_plain_text_share_a_port() {
     socket.write_all(&bytes).expect("the broker reads");
     assert!(Tls(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
 
-    // A greeting that announces 16 KiB is cut off before it is complete.
+    // A ClientHello that announces 16 KiB is cut off before it is complete.
     let mut greedy = broker.connect();
     greedy.send_bytes(&[&[22, 3, 1, 0x40, 0][..], &[1; 9000]].concat());
     let began = std::time::Instant::now();
@@ -326,7 +326,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     let pem = |label, der: &[u8]| {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
     };
-    // The authorities of two other clusters play the part of public ones.
+    // The certificate authorities of two other clusters stand in for public authorities.
     let (first, second) = (Secrets::random(), Secrets::random());
     let [of_first, of_second] = [&first, &second].map(|by| by.issue(&["localhost".to_owned()], 0));
     let put_certificate =
@@ -395,7 +395,7 @@ fn status(voice: &Voice, at: &Peer) -> Result<(), PeerError> {
     voice.say(at, voice.envelope(at.id.0 % 3 + 1, at.id.0, 0, Kind::Status, b"")).map(drop)
 }
 
-/// Returns the records of a pattern as [`Cluster::records`] does. Their offsets have gaps, where the audit log is.
+/// Returns the records of a pattern as [`Cluster::records`] does. Audit log entries leave gaps in their offsets.
 fn records(mut nc: Nc, pattern: &str) -> Vec<(u32, u64, String)> {
     let mut records = Vec::new();
     for partition in 0..2 {
@@ -429,7 +429,7 @@ fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
 fn the_secret_is_rotated_while_records_are_produced() {
     let (_folder, file) = folder();
     let (old, new) = (Secrets::random(), Secrets::random());
-    // Each broker reads a copy of its own, so the test decides which one learns of a change first.
+    // Each broker reads its own copy of the secret file, so the test decides which broker sees a change first.
     let mut cluster = Cluster::planned(3, &[]);
     let copy = |id: u64| file.with_extension(id.to_string());
     for id in cluster.ids() {

@@ -77,7 +77,7 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     let values =
         [0, 1000, 2000].map(|later| at(broker.http, "orders_total{town='Ipoh'}", ms + later));
     assert_eq!(values, [[3.0], [7.0], [12.0]]);
-    // The first request comes once more, now after a later one. Then come twenty deltas at once.
+    // The first request is repeated, this time after a later request. Then twenty deltas are sent at once.
     export(broker.http, &first);
     let http = broker.http;
     std::thread::scope(|scope| {
@@ -242,7 +242,7 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     let values = answer["data"]["result"][0]["values"].as_array().expect("values");
     assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{answer}");
     assert!(answer["infos"][0].is_string());
-    // These samples come at once and late, so none is at the moments that are read.
+    // These samples arrive late and all at once, so the query finds none at the moments at which it samples the log.
     let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
     export(broker.http, &orders("late", 2, &late.collect::<Vec<_>>()));
     broker.set_clock(end_ms + 1000);

@@ -10,7 +10,7 @@
 //!
 //! Each kind of client has its own folder, so that a container can be given one key without the other.
 //!
-//! The secret alone gives only the first generation of a key. After `aklight keys renew`, that generation is invalid,
+//! This module can derive only the first generation of a key. After `aklight keys renew`, that generation is invalid,
 //! and the administrator writes the new key into the file. So a key that this module has not derived is never replaced.
 
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
@@ -22,8 +22,8 @@ use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, Secrets};
 use aklight_common::atomic_file::sync_folder;
 use anyhow::Context;
 
-/// The mode of a new file, before the umask. The group may read it, because a producer that opens an engine's socket
-/// runs as root without capabilities, in the group of the file's owner.
+/// The mode of a new file, before the umask. The group may read the file, because a producer that opens a container
+/// engine's socket runs as root without capabilities, in the group of the file's owner.
 const FILE_MODE: u32 = 0o640;
 
 /// The mode of a new folder. An existing folder, such as a volume, keeps its mode.
@@ -44,8 +44,8 @@ impl ClientKeys {
         self.0.join(id).join("ca.pem")
     }
 
-    /// Brings the files of the producer's and the consumer's key up to date, and those of `others`. Returns a remark
-    /// for each key that was left as it is.
+    /// Updates the files of the producer's key, the consumer's key, and the keys whose ids are in `others`. Returns a
+    /// message to the user for each key file that was kept because somebody else wrote it.
     pub fn write(&self, secrets: &Secrets, others: &[&str]) -> anyhow::Result<Vec<String>> {
         let mut remarks = Vec::new();
         for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(others) {
@@ -61,7 +61,7 @@ impl ClientKeys {
         Ok(remarks)
     }
 
-    /// Returns false if the key's file holds a key that this module has not derived.
+    /// Updates the files of one key. Returns false if the key file was kept because this module did not derive its key.
     fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
         DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(self.0.join(id))?;
         // The certificates are always written again. Their signatures are random, so a comparison cannot show whether

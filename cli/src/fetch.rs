@@ -72,7 +72,7 @@ pub fn run(args: &FetchArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Prints what was stored in a span of time, the oldest record first.
+/// Prints the records that were stored in a span of time, the oldest first.
 async fn print_span(args: &FetchArgs, from: From) -> anyhow::Result<ExitCode> {
     let to =
         match (from, args.to) {

@@ -129,8 +129,8 @@ impl Http {
         self.once(method, path, body, ORDER_TIMEOUT).await
     }
 
-    /// Sends a GET request that takes messages out of a queue, and is therefore an order. The broker may wait for
-    /// `wait` before it answers.
+    /// Sends a GET request that takes messages out of a queue. The request changes the queue, so it is never repeated
+    /// once it was sent. The broker may wait up to `wait` before it answers.
     pub async fn take(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
         self.once(Method::GET, path, None, ORDER_TIMEOUT + wait).await
     }
@@ -221,7 +221,7 @@ impl Http {
         };
         let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
         let client = client.map_err(|error| Failure::Refused(error.into()))?;
-        // The URL has the name in the certificate. `Host` has the name that the user gave, which links must contain.
+        // The URL uses the host name in the certificate. The `Host` header keeps the user's address, for use in links.
         let request =
             client.request(method, format!("{scheme}://{host}:{port}{path}")).header(HOST, address);
         Ok(match key {

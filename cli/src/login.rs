@@ -1,9 +1,9 @@
 //! How a command logs in: with the flags of every client, or with the cluster's secret.
 //!
-//! The secret gives the key `root` and the cluster's certificate authority. On a broker's own machine no flag is
-//! needed: a command looks for the secret in the usual data folders. It uses such a secret only if a broker at a
-//! loopback address shows a certificate that was issued from it. So the key `root` never reaches another program, and a
-//! secret that another cluster has left behind does no harm.
+//! The key `root` and the cluster's certificate authority are derived from the secret. On a broker's own machine no
+//! flag is needed: a command looks for the secret in the usual data folders. It uses such a secret only if a broker at
+//! a loopback address shows a certificate that was issued from that secret. So the key `root` never reaches another
+//! program, and a secret that another cluster has left behind does no harm.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use tokio::net::lookup_host;
 
-/// What a user can do after a failed login.
+/// The advice that is shown to the user after a failed login.
 pub const ADVICE: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with \
 --ca FILE; or give --cluster-secret-file FILE. On a broker's own machine, no flag is needed if the secret is in the \
 default data folder and you may read it.";

@@ -1,8 +1,8 @@
-//! `aklight login-link`: prints a link that logs a browser in, once and within an hour.
+//! `aklight login-link`: prints a link that logs a browser in. The link works once, and expires after an hour.
 //!
 //! A link for `root` can be signed with the cluster's secret alone, so it needs no broker. But only a broker knows the
-//! address of its page, and the present state of a user. So the broker is asked, except if both the secret and the
-//! address are given, or if the secret is given and the broker does not answer.
+//! address of its web page, and the present state of a user. So the command asks the broker for the link. It signs the
+//! link itself only if the secret is given, and either the address is given too or the broker does not answer.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::http::{Http, HttpArgs};
 use crate::login::has_failed;
 use crate::output::{Format, Output, OutputArgs, printable};
 
-/// What a user must know about a link.
+/// The notice that tells the user how long a link is valid.
 pub const TERMS: &str = "The link works once, within an hour.";
 
 /// How long `--wait` waits, in milliseconds. A broker with a large log needs minutes to start.
 const WAIT_MS_MAX: u64 = 600_000;
 
-/// The pause between two questions of `--wait`.
+/// The pause between two requests while `--wait` waits for the cluster.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 const EXAMPLES: &str = "\

@@ -154,8 +154,8 @@ impl Command {
     }
 }
 
-/// Reads the command line. For a daemon, clap does not build the definitions of the other commands. That is a shortcut:
-/// the daemon would keep their memory, over half a megabyte, for as long as it runs.
+/// Parses the command line. For a daemon, clap does not build the definitions of the other commands. This is an
+/// optimization: the definitions take over half a megabyte, which the daemon would keep for as long as it runs.
 fn parse() -> Cli<Command> {
     let first = std::env::args_os().nth(1).unwrap_or_default();
     if !first.to_str().is_some_and(Daemon::has_subcommand) {

@@ -27,7 +27,7 @@ Examples:
   aklight secret ca > ca.pem            for the --ca of clients
   aklight secret add                    begins to replace the secret, and says how to go on";
 
-/// What to do after each change of the file.
+/// The instructions that are printed after each change of the secret's file.
 const COPY: &str =
     "Copy the file to every other broker. Brokers read it within two seconds, without a restart.";
 

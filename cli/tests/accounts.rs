@@ -105,7 +105,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("a file").permissions().mode() & 0o777
 }
 
-/// Returns the words of the command that a step of a rotation names as the next one.
+/// Extracts the words of the next command from the output of one step of a secret rotation.
 fn next_step(said: &str) -> Vec<&str> {
     said.split_once("Run: aklight ").expect("a next step").1.split_whitespace().collect()
 }

@@ -1,4 +1,4 @@
-//! Tests of how the producer, the consumer and the commands log in, with a real closed broker.
+//! Tests of how the producer, the consumer and the commands log in, with a real broker that requires a login.
 
 mod support;
 
@@ -20,11 +20,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use support::{DEADLINE, Running, aklight, free_port, run, stdout_of, wait_until};
 
-/// A rule that every sample of a machine's memory makes fire.
+/// A rule that fires on every sample of a machine's memory.
 const RULES: &str =
     "[[rule]]\nname = \"any\"\nmatch = \"metrics/docker/+/memory\"\nfire = \"> -1\"\n";
 
-/// A closed broker. Its folder also holds the files of its clients.
+/// A broker that requires a login. Its folder also holds the files of its clients.
 struct Scene {
     broker: Running,
     port: u16,
@@ -163,7 +163,7 @@ fn drive(
         if is_done(events) {
             return;
         }
-        // The wait is long, so that the test fails if the link does not say what it waits for.
+        // The timeout is long on purpose: if the link waits for the wrong event, it stalls and the test fails.
         link.wait(u64::try_from(DEADLINE.as_millis()).expect("short"));
         assert!(started.elapsed() < DEADLINE, "the link stalls after {:?}", events.last());
     }
@@ -227,7 +227,7 @@ fn services_wait_for_a_missing_right() {
     scene.add_key("web1", &writes);
     scene.add_key("watch", &[&others[..], &["read consumers/#", "read metrics/#"]].concat());
     let _running = (scene.producer("web1"), scene.consumer("watch"));
-    // The producer may be refused before it has measured anything. The right must come after the first sample.
+    // The producer may be refused before it has measured anything. The right is granted only after the first sample.
     wait_until("a sample is spooled", || {
         let mut files = fs::read_dir(scene.path("spool")).into_iter().flatten().flatten();
         files.any(|file| file.path().extension().is_some_and(|extension| extension == "spool"))
@@ -327,7 +327,7 @@ fn a_broker_of_another_cluster_gets_no_key() {
 
 #[test]
 fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
-    // Connecting a UDP socket sends nothing, but chooses this machine's address on the way to the outside.
+    // Connecting a UDP socket sends nothing, but makes the kernel choose this machine's outgoing IP address.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     let Ok(outer) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
         return eprintln!("skipped: this machine has no address but loopback");

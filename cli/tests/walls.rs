@@ -333,8 +333,8 @@ fn doors_do_not_reach_behind_the_store() {
     assert!(breaches.is_empty(), "doors that name the log: {breaches:?}");
 }
 
-/// The compiler keeps other crates from constructing a `Caller`. But any code could create an open gate of its own, and
-/// get a caller from that.
+/// The compiler keeps other crates from constructing a `Caller` (an admitted client). But any code could create its own
+/// `Gate` that admits everybody, and get a `Caller` from that gate.
 #[test]
 fn only_the_gate_of_the_broker_creates_callers() {
     let creating = sources().into_iter().filter(|source| source.raw.contains("Caller { known"));
@@ -350,7 +350,7 @@ fn only_the_gate_of_the_broker_creates_callers() {
 }
 
 /// Everything that concerns records, consumers or accounts must be a method of `Access`, which has a `Caller`. This
-/// test lists the public methods of `Store` itself, so that a new one is a decision.
+/// test lists the public methods of `Store` itself, so that nobody adds such a method by accident.
 #[test]
 fn the_store_does_nothing_for_a_client_without_a_caller() {
     let admitting = "access admit follow_link gate log_in";

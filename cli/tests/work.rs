@@ -11,12 +11,12 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use support::{Running, aklight, free_port, is_alive, run, stdout_of, wait_until};
 
-/// A script that prints the id of a process of its own, and waits for that process. It ends when the file `go` exists,
-/// or when the test's folder is removed.
+/// A script that starts a child process, prints the child's id, and waits for the child. It ends when the file `go`
+/// exists, or when the test's folder is removed.
 const WAITS: &str = r#"cat >/dev/null; (while [ -e log ] && [ ! -e go ]; do sleep 0.05; done) &
                        echo "started $AKLIGHT_ATTEMPT $!"; wait"#;
 
-/// A broker with the queue `jobs`. Its folder is also that of the commands.
+/// A broker with the queue `jobs`. The worker's commands run in the broker's folder.
 struct Scene {
     broker: Running,
     port: u16,
@@ -102,7 +102,7 @@ fn a_command_gets_its_message_and_not_the_key() {
     let script =
         r#"echo "$(cat)|$AKLIGHT_QUEUE|$AKLIGHT_GROUP|$AKLIGHT_ATTR_TRACE_ID|${AKLIGHT_KEY-none}""#;
     let mut command = scene.worker(&[], &["sh", "-c", script]);
-    // An open broker needs no key, and an empty one counts as absent.
+    // This broker requires no key, and an empty `AKLIGHT_KEY` counts as unset.
     command.env("AKLIGHT_KEY", "");
     let mut worker = Running::start(command);
     scene.ask(&["produce", "$queue/jobs", "ada", "resize 17.png", "--header", "trace-id=4bf9"]);
@@ -112,7 +112,7 @@ fn a_command_gets_its_message_and_not_the_key() {
 
 #[test]
 fn a_message_that_keeps_failing_becomes_a_dead_letter_with_the_last_line_of_errors() {
-    // Both the input, which is never read, and the errors are larger than a pipe.
+    // Both the script's input, which it never reads, and its error output are larger than a pipe's buffer.
     let scene = Scene::with(&[&"x".repeat(100_000)]);
     let script = "yes noise | head -n 20000 >&2; echo \"no disk $AKLIGHT_ATTEMPT\" >&2; exit 3";
     let _worker = scene.work(&["--backoff=10ms"], script);
@@ -128,7 +128,7 @@ fn the_breaker_opens_and_closes_and_is_reported() {
         let labels = format!(r#"queue="jobs",worker="{name}",state="{state}""#);
         scene.wait_for_metric(&format!("aklight_worker_breaker{{{labels}}} 1"));
     };
-    // Names are unique on a machine, and other test runs may share it.
+    // Worker names are unique on a machine, and other test runs may share this machine.
     let name = format!("w{}", scene.port);
     let named = format!("--name={name}");
     let mut broken = scene.work(&[&named, "--backoff=1h", "--breaker-pause=1h"], "false");

@@ -1,8 +1,8 @@
-//! The vocabulary of work queues: names, receipts, headers, settings and counts.
+//! The basic types of work queues: names, receipts, headers, settings and counts.
 //!
 //! The queue `jobs` is the topic `$queue/jobs`. A message is a record of that topic. Its id is the record's offset, and
-//! its group is the record's key. What happens to the messages is written to `$queue/jobs/state`. All topics of a queue
-//! are in one partition, which the name determines.
+//! its group is the record's key. The state changes of the messages are written to `$queue/jobs/state`. All topics of a
+//! queue are in one partition, which the queue's name determines.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -118,13 +118,13 @@ impl QueueName {
         PartitionId(djb2(name.as_bytes()) % partitions)
     }
 
-    /// Returns the name with `.dead` at its end, or `None` if it ends so already.
+    /// Returns the name with the suffix `.dead` added, or `None` if it already has that suffix.
     #[must_use]
     pub fn dead(&self) -> Option<Self> {
         (!self.0.ends_with(DEAD)).then(|| Self(format!("{self}{DEAD}").into()))
     }
 
-    /// Returns the name without the `.dead` at its end, or `None` if it does not end so.
+    /// Returns the name without the suffix `.dead`, or `None` if it does not have that suffix.
     #[must_use]
     pub fn without_dead(&self) -> Option<Self> {
         self.0.strip_suffix(DEAD)?.parse().ok()
@@ -178,7 +178,8 @@ impl Receipt {
         self.id..self.id.saturating_add(self.count.into())
     }
 
-    /// Adds this receipt to a list. It is joined with the last receipt of the list if it continues that one.
+    /// Adds this receipt to a list. It is merged with the list's last receipt if the ids are consecutive and the
+    /// attempt is the same.
     pub fn add_to(self, list: &mut Vec<Self>) {
         if let Some(last) = list.last_mut()
             && (last.ids().end, last.attempt) == (self.id, self.attempt)
@@ -242,16 +243,16 @@ as_text!(QueueName, Receipt);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// The visibility timeout for workers that name none, in milliseconds. The default is 30 s.
+    /// The visibility timeout in milliseconds, for workers that do not set their own. The default is 30 s.
     pub hold_ms: u32,
-    /// The delay of messages that name none, in milliseconds.
+    /// The delay in milliseconds, for messages that do not set their own.
     pub delay_ms: u32,
     /// The milliseconds after which a message is deleted, unless a worker holds it. By default it is kept for ever.
     pub ttl_ms: Option<u64>,
     /// The number of attempts after which a message becomes a dead letter, or `None` for no limit. The default is 5.
     pub attempts: Option<u32>,
-    /// The queue for dead letters. By default it is the queue's name with `.dead`. A queue whose name ends so has no
-    /// such default, and its attempts are then not limited.
+    /// The queue for dead letters. By default it is the queue's name with the suffix `.dead`. A queue that already has
+    /// this suffix has no such default, and its attempts are then not limited.
     pub dead: Option<QueueName>,
     /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
     pub labels: BTreeMap<String, String>,

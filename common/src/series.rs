@@ -6,9 +6,9 @@
 //!  "labels":{"instance":"web1:8080","job":"shop","town":"Ipoh"}}
 //! ```
 //!
-//! The levels are the labels `job` and `instance` (together the *source*), the name, and a hash of the name and all
-//! labels. So a series has the same topic whichever way it came in, and a pattern finds it without reading a record. A
-//! long level is cut, so only the payload has the exact labels. MONITORING.md is the reference.
+//! The topic's levels are the labels `job` and `instance` (together the *source*), the name, and a hash of the name and
+//! all labels. So a series has the same topic whichever protocol delivered it, and a pattern finds it without reading a
+//! record. A long level is truncated, so only the payload has the exact labels. MONITORING.md is the reference.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ const LEVEL_BYTES_MAX: [usize; 3] = [36, 44, 68];
 /// The usual length of the fields of a payload before the description, rounded up.
 const HEAD_BYTES: usize = 80;
 
-/// Ends a level that was cut.
+/// The last character of a topic level that was truncated.
 const CUT: char = '~';
 
 /// The level for a label that is missing.
@@ -48,7 +48,7 @@ const ENDED: &str = "\"stale\"";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// The sender has not said it.
+    /// The sender has not given the type.
     #[default]
     Unknown,
     /// The value rises and falls.
@@ -61,7 +61,7 @@ pub enum Kind {
     Summary,
 }
 
-/// What the series of one metric have in common.
+/// The properties that all series of one metric share.
 #[derive(Debug, Clone, Copy)]
 pub struct Family<'a> {
     /// The name, such as `orders_total`.
@@ -183,7 +183,7 @@ impl Series {
     pub fn put_payload(&self, out: &mut Vec<u8>, ts_ms: u64, value: Option<f64>, interval_ms: u64) {
         put(out, "{\"ts\":", &ts_ms);
         out.extend_from_slice(b",\"value\":");
-        // JSON has no numbers for these.
+        // JSON has no numbers for NaN and the infinities.
         match value {
             None => out.extend_from_slice(ENDED.as_bytes()),
             Some(f64::INFINITY) => put(out, "", &"+Inf"),
@@ -265,14 +265,14 @@ pub fn parts(topic: &str) -> Option<[&str; 4]> {
     levels.next().is_none().then_some(parts)
 }
 
-/// Returns the source of a series as `job/instance`. It is the key of its records, so a source stays in one partition.
+/// Returns the source of a series as `job/instance`. It is used as the record key, so a source stays in one partition.
 #[must_use]
 pub fn source(topic: &str) -> Option<&str> {
     let rest = topic.strip_prefix(PREFIX)?;
     Some(&rest[..memchr::memchr_iter(b'/', rest.as_bytes()).nth(1)?])
 }
 
-/// Returns the level with the name of a series, if that is the exact name.
+/// Returns the metric name in the topic of a series, or `None` if the name was truncated or escaped there.
 #[must_use]
 pub fn plain_name(topic: &str) -> Option<&str> {
     parts(topic).map(|[_, _, name, _]| name).filter(|name| !name.contains([CUT, '%']))

@@ -43,7 +43,7 @@ impl BreakerState {
     }
 }
 
-/// What a worker says about itself.
+/// A worker's report of its own state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// When the report was written, in Unix milliseconds by the worker's clock.

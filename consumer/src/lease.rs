@@ -9,9 +9,9 @@
 //! see whose turn it is. The newest record of the topic is therefore always the valid turn.
 //!
 //! ```text
-//! no turn, or ended ─▶ take the turn ─▶ working: a new turn every RENEW_EVERY
-//! another's turn ─▶ wait until it was the newest for TAKEN_OVER_AFTER ─▶ take the turn
-//! working, and the next turn is another's ─▶ lost
+//! no turn exists, or the last turn was released ─▶ take the turn ─▶ active: store a new turn every RENEW_EVERY
+//! another consumer has the turn ─▶ wait until it has not renewed the turn for TAKEN_OVER_AFTER ─▶ take the turn
+//! active, but another consumer stores the next turn ─▶ no longer active
 //! ```
 //!
 //! Invariant: the active consumer judges records for at most [`VALID_FOR`] after it *sent* its newest turn. Before
@@ -27,8 +27,8 @@
 //! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
 //! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
 //!
-//! The producer id of the turns begins with the id of the consumer's key. So consumers with the same id must use the
-//! same key. With different keys, two of them may both be active until the next renewal.
+//! The producer id of the turns begins with the id of the consumer's access key. So consumers with the same id must use
+//! the same key. With different keys, two of them may both be active until the next renewal.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,15 +1,16 @@
-//! AKLight's consumer: follows topics, judges them by rules, and tells people what is wrong.
+//! AKLight's consumer: subscribes to topics, checks their samples against rules, and notifies people of problems.
 //!
 //! ```text
 //! broker ─▶ Subscription ─▶ engine ─┬─▶ rules (pure): sample → change
-//!    ▲                        │     ├─▶ alerts: one file with offsets, states, what to tell
+//!    ▲                        │     ├─▶ alerts: one file with offsets, states, unsent messages
 //!    └── acknowledgements ────┘     └─▶ notify: console, WhatsApp, webhook, e-mail, records
 //!                                        under alerts/ and deliveries/
 //! ```
 //!
-//! [`rules`] judges samples, [`alerts`] keeps the state, and [`notify`] tells people. [`engine`] connects the three,
-//! and [`run`](mod@run) provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash without
-//! being lost or repeated. [`replay`] tries rules on stored records.
+//! [`rules`] judges samples, which means that it checks them against the rules. [`alerts`] keeps the state, and
+//! [`notify`] notifies people. [`engine`] connects the three, and [`run`](mod@run) provides sockets, signals and the
+//! time. [`alerts`] describes how alerts survive a crash without being lost or repeated. [`replay`] tries rules on
+//! stored records.
 
 pub mod alerts;
 mod args;

@@ -4,7 +4,7 @@
 //! each record arrived. Between records the clock advances in steps, so that missing samples are detected at the time
 //! at which a running consumer would have detected them. This module does no I/O.
 //!
-//! Left out: grouping, mutes and acknowledgements, which concern messages and not rules.
+//! The replay ignores grouping, mutes and acknowledgements, because they affect messages and not rules.
 
 use aklight_common::Topic;
 

@@ -112,7 +112,7 @@ impl Setup {
         let (announcements, queue) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let (announced_in, announced) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let first = memory.announcements.front().map_or(memory.next_sequence, |a| a.sequence);
-        // The role `consumer` has no right to producer ids, so this id begins with the id of the key.
+        // A key with the role `consumer` may use only producer ids that begin with the key's id, hence `prefixes_id`.
         let producer =
             ClientConfig { id: memory.producer.clone(), prefixes_id: true, ..config.clone() };
         tokio::spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
@@ -291,7 +291,7 @@ impl Shell {
             SubscriptionEvent::Refused(error) if is_final(&error) => {
                 bail!("the broker refused: {error}")
             }
-            // The subscription logs these refusals once, and tries again.
+            // The subscription itself logs a denial of access once and tries again.
             SubscriptionEvent::Refused(error) if error.code.is_denial() => {}
             SubscriptionEvent::Refused(error) => warn!(%error, "the broker refused"),
         }

@@ -68,7 +68,7 @@ impl Sample {
         self.fields.get(field).and_then(Value::as_f64)
     }
 
-    /// Returns a copy of the sample with one more number.
+    /// Returns a copy of the sample in which the field `field` is set to `number`.
     #[must_use]
     pub fn with_number(&self, field: &str, number: usize) -> Self {
         let mut sample = self.clone();

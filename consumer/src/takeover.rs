@@ -23,7 +23,7 @@ const STATES: &str = "metrics/docker/+/+/state";
 
 /// Reads the records from which this consumer rebuilds the state of its predecessor, an earlier consumer with the same
 /// name. `awaited` matches the topics that are checked for missing samples. `followed` matches the topics that this
-/// consumer receives.
+/// consumer subscribes to.
 pub(crate) async fn read(
     config: &ClientConfig,
     consumer: &str,

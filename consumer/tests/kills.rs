@@ -114,7 +114,7 @@ async fn no_moment_of_a_kill_loses_or_doubles_a_message_or_a_record() {
             until("the previous alert is sent", || is_told(round - 1)).await;
             broker.sample(&name(round - 1), now_ms(), 50.0);
         }
-        // This pause does not wait for anything. It makes the consumer die at a random moment.
+        // The only purpose of this pause is to kill the consumer at a random moment.
         tokio::time::sleep(Duration::from_millis(draw(&mut state) % 120)).await;
         lines.extend(consumer.killed());
     }
@@ -196,7 +196,7 @@ impl Scene {
     }
 }
 
-/// Two consumers of the same name run on two machines. One works, and the other waits. When the
+/// Two consumers of the same name run on two machines. One is active, and the other waits. When the
 /// first one stops, the second one continues its work, without the state file of the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_consumers_of_one_name_one_rings_and_the_other_takes_over() {

@@ -230,8 +230,8 @@ fn the_first_sample_that_is_not_late_makes_up_for_what_people_missed() {
     );
 }
 
-/// An alert ends and fires again before people are told of its end. They get no second message that
-/// it fires, because they already believe so.
+/// An alert ends and fires again before people are told of its end. They get no second "firing" message,
+/// because the last message that they got already says that the alert fires.
 #[test]
 fn what_fires_again_before_its_end_was_told_is_no_news() {
     story(

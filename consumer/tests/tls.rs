@@ -120,7 +120,7 @@ async fn a_webhook_is_believed_by_the_same_authority_and_no_other() {
     }
 }
 
-/// Root certificates that cannot be read are reported at the start, and not with the first alert.
+/// Root certificates that cannot be read are reported at startup, and not only when the first alert fires.
 #[tokio::test]
 async fn authorities_that_cannot_be_read_are_named_at_the_start() {
     let folder = tempfile::tempdir().expect("a folder");

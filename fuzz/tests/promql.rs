@@ -47,7 +47,7 @@ fn build(form: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> Stri
     form.chars().map(expand).collect()
 }
 
-/// Series whose samples come from the input: unordered, repeated, ended and thinned ones.
+/// A source of series built from the fuzzer's input. Samples may be unordered, repeated, downsampled or end markers.
 struct Odd<'a>(&'a [u8]);
 
 impl Source for Odd<'_> {
@@ -77,7 +77,7 @@ fn queries() {
     let steps = Steps::new(0, 600_000, 100_000).expect("valid");
     bolero::check!().with_test_time(Duration::from_secs(seconds)).for_each(|input: &[u8]| {
         let built = build("V", &mut input.iter().copied(), 0);
-        // A valid query with one character replaced reaches the parser's errors.
+        // Replacing one character of a valid query exercises the parser's error handling.
         let [at, by] = [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
         let damaged = built
             .chars()

@@ -15,7 +15,7 @@ pub fn of_broker(error: &ClientError) -> String {
     match error {
         _ if error.is_passing() => format!("{error} ({TEMPORARY})"),
         ClientError::Refused(refusal) if refusal.code == ErrorCode::OffsetOutOfRange => {
-            // Retention may have overtaken the run. The next attempt begins at the records that are left.
+            // Retention may have deleted records before the run read them. The next attempt reads those that are left.
             format!(
                 "records of the input were deleted or are damaged: {} ({TEMPORARY})",
                 refusal.text

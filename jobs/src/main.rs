@@ -6,7 +6,7 @@
 //! | [`engine`] | plans and runs SQL with DataFusion |
 //! | [`programs`] | runs `map` and `reduce` |
 //! | [`workers`] | runs plans on other processes with Ballista |
-//! | [`worker`] | is such a process |
+//! | [`worker`] | runs one worker process |
 //! | [`runner`] | freezes, stages, commits and publishes the runs of one job |
 //! | [`server`] | holds the lease, and carries out the orders of clients |
 //! | [`beside`] | runs one job for the command `aklight` when no server is present |
@@ -34,7 +34,7 @@ use aklight_common::settings;
 use clap::{Parser, Subcommand};
 use tokio::runtime::Builder;
 
-/// Ballista logs every task, and each failure that it recovers from.
+/// The log filter of a service. It limits Ballista, which logs every task and each failure that it recovers from.
 const SERVICE_LOG: &str =
     "info,ballista_core=error,ballista_scheduler=warn,ballista_executor=error";
 
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     run(command).map_or_else(
         |error| {
             let text = failure::text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
-            // The text may quote a record, which must not steer the terminal.
+            // The text may quote a record, so control characters are replaced before it reaches the terminal.
             eprintln!(
                 "{name}: {}",
                 text.replace(|c| c != '\n' && aklight_common::text::steers(c), "\u{fffd}")

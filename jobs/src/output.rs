@@ -78,7 +78,7 @@ impl<W: Write + Send> Writer<W> {
             Self::Table(shown, mut out) => {
                 let schema = shown.first().map_or(schema, RecordBatch::schema);
                 let table = pretty_format_batches_with_schema(schema, &shown)?.to_string();
-                // Anybody may have written the records, and they must not steer the terminal.
+                // Anybody may have written the records, so control characters are replaced to protect the terminal.
                 writeln!(out, "{}", table.replace(|c| c != '\n' && steers(c), "\u{fffd}"))?;
                 if count > TABLE_ROWS_MAX {
                     writeln!(

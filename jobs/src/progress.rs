@@ -1,4 +1,4 @@
-//! How far a run is. In one process a task is a piece of the log. On workers it is a task of a stage.
+//! The progress of a run, counted in tasks. Without workers, each piece of the log that is read counts as one task.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

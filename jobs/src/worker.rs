@@ -2,7 +2,7 @@
 //!
 //! The worker learns the server's address from the lease in the log. Ballista's executor serves one scheduler for the
 //! life of its process. So the worker replaces its process with a new one when another server takes over, or when the
-//! scheduler has taken it for lost.
+//! scheduler has declared the worker lost.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -24,7 +24,7 @@ use crate::programs::Codec;
 use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
 use crate::{engine, failure};
 
-/// The time between two looks at the lease.
+/// The time between two reads of the lease.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Works until the process is told to end.
@@ -35,12 +35,13 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
     })?;
     let journal = Journal { pool: Pool::new(args.shared.config()) };
     let is_ending = tokio::select! {
-        // Ballista hears the signal too. It would wait for its tasks, but the server repeats their run anyway.
+        // The signal is checked first. Ballista also receives it and would wait for its tasks, which is pointless,
+        // because the server repeats their run anyway.
         biased;
         ended = ending() => ended.map(|()| true),
         served = serve(args, &journal, &dir) => served.map(|()| false),
     };
-    // The folder is cleared at the next start too.
+    // An error is ignored, because the folder is cleared at the next start too.
     let _ = fs::remove_dir_all(&dir);
     if is_ending? {
         return Ok(());
@@ -51,7 +52,7 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
         .context("the worker cannot start itself again")
 }
 
-/// Serves one server, until it is no longer the active one or has no use for this process.
+/// Works for one server, until another server takes over or the server dismisses this worker.
 async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     let (instance, address) = next_server(journal, None).await;
     tracing::info!(server = address, "joining a jobs server");
@@ -73,7 +74,7 @@ async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits for a server that takes workers and is not the process `known`. Returns its process and its address.
+/// Waits for a server that takes workers and whose instance id is not `known`. Returns its instance id and address.
 async fn next_server(journal: &Journal, known: Option<&str>) -> (String, String) {
     let mut said = String::new();
     loop {
@@ -136,7 +137,7 @@ fn own_address(server: SocketAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns an empty folder that no other worker uses, and its lock. It is the folder of a dead worker, if there is one.
+/// Returns an empty folder that no other worker uses, and its lock. The folder of a dead worker is reused if possible.
 fn work_dir(parent: &Path) -> Result<(PathBuf, File)> {
     fs::create_dir_all(parent)?;
     for number in 1..=1_000 {

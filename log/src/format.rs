@@ -203,7 +203,7 @@ pub(crate) struct RawHeader {
 }
 
 impl RawHeader {
-    /// Reads a header; `None` if the bytes cannot be one.
+    /// Reads a header. Returns `None` if the bytes are not a well-formed header.
     pub(crate) fn read(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let header = BatchHeader {
             body_len: u32_at(bytes, 8),

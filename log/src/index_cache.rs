@@ -4,8 +4,8 @@
 //! most recently used ones and reads others from their files (the sidecars). If a segment has no matching sidecar, the
 //! index is built from the segment.
 //!
-//! A query over a day reads a few batches of each of a hundred segments. Loading their indexes took half of its time.
-//! So a search by time also leaves the segment's [`Outline`] in the cache.
+//! A query over a day reads a few batches from each of a hundred segments. Loading their indexes took half of the
+//! query's time. So a search by time also caches the segment's [`Outline`], a much smaller version of the index.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,8 +24,8 @@ use crate::sidecar;
 /// MiB and its index is about a hundredth of that size.
 const INDEXES_MAX: usize = 16;
 
-/// The maximum number of outlines in the cache. That of a segment of 64 MiB takes at most 128 KiB. A day of 50
-/// containers has 60 segments in each of two partitions.
+/// The maximum number of outlines in the cache. The outline of a 64 MiB segment takes at most 128 KiB. For comparison,
+/// one day of metrics from 50 containers fills 60 segments in each of two partitions.
 const OUTLINES_MAX: usize = 96;
 
 /// The most recently used indexes and outlines.
@@ -35,7 +35,7 @@ pub(crate) struct IndexCache {
     outlines: Recent<Outline, OUTLINES_MAX>,
 }
 
-/// Up to `MAX` values by segment, the most recently used one first.
+/// A cache of up to `MAX` values, keyed by the path of a segment. The most recently used value comes first.
 struct Recent<T, const MAX: usize>(Mutex<VecDeque<(PathBuf, Arc<T>)>>);
 
 impl<T, const MAX: usize> Default for Recent<T, MAX> {
@@ -47,7 +47,7 @@ impl<T, const MAX: usize> Default for Recent<T, MAX> {
 impl<T, const MAX: usize> Recent<T, MAX> {
     fn get(&self, segment: &Segment) -> Option<Arc<T>> {
         let mut recent = self.0.lock();
-        // Comparing two paths by their components takes much longer.
+        // The paths are compared as strings, because comparing them component by component is much slower.
         let place =
             recent.iter().position(|(path, _)| path.as_os_str() == segment.path.as_os_str())?;
         let entry = recent.remove(place)?;
@@ -94,7 +94,7 @@ impl IndexCache {
         Ok(outline)
     }
 
-    /// Returns the outline of a sealed segment, if it is cached and the index is not.
+    /// Returns the outline of a sealed segment if the cache holds the outline but not the full index.
     pub(crate) fn only_outline(&self, segment: &Segment) -> Option<Arc<Outline>> {
         self.cached_outline(segment).filter(|_| self.indexes.get(segment).is_none())
     }

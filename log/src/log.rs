@@ -257,8 +257,8 @@ impl Log {
         self.purge_with(upto, Some(term), end_offset, done);
     }
 
-    /// Treats the records before `end` as purged for readers, until the log is closed. A snapshot moves the high
-    /// watermark before its purge, and readers must not get the uncommitted records that the log still has there.
+    /// Hides the records before `end` from readers until the log is closed. Installing a snapshot raises the high
+    /// watermark before the log is purged. Readers must not get the log's old, uncommitted records in between.
     pub fn hide_before(&self, end: Offset) {
         let mut state = self.inner.shared.state.write();
         state.hidden = state.hidden.max(end);

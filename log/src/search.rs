@@ -32,7 +32,7 @@ pub struct Times {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// The number of bytes that a short scan reads before it loads an index. Both take about equally long.
+/// The number of bytes that a short scan reads before it loads an index. Reading them takes about as long as the load.
 const UNINDEXED_BYTES: u64 = 128 << 10;
 
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
@@ -45,7 +45,7 @@ pub struct TopicSearch<'a> {
     only: Option<&'a str>,
     is_seldom: bool,
     known: Option<Known>,
-    /// No block before this offset is skipped.
+    /// Before this offset, the search does not use the index and treats every block as a possible match.
     skips_from: Offset,
 }
 
@@ -83,7 +83,7 @@ impl<'a> TopicSearch<'a> {
     }
 
     /// Begins a scan that is expected to be short. Like [`Log::offset_at_time`](crate::Log::offset_at_time), but the
-    /// result may be one block too low. To avoid loading an index, the search may return the next blocks unchecked.
+    /// result may be up to one block too low. To avoid loading an index, the first blocks may all count as matches.
     pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
         let start = self.shared.search_time(from, time_us, |_, _| None);
         self.skips_from = self.shared.worth_reading(start).unwrap_or(start);
@@ -230,7 +230,8 @@ impl Shared {
         self.indexes.outline(&*self.disk, segment).ok()?.block_of_time(time_us)
     }
 
-    /// Returns the offset up to which reading from `at` is faster than loading an index, if the cache lacks it.
+    /// Returns the offset up to which reading from `at` is faster than loading the segment's index. Returns `None`
+    /// unless the cache holds the segment's outline but not its index.
     fn worth_reading(&self, at: Offset) -> Option<Offset> {
         let outline = self.indexes.only_outline(self.segments_from(at).first()?)?;
         let end = outline.block_of_offset(at)?.position + UNINDEXED_BYTES;

@@ -413,7 +413,7 @@ fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_inde
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { segment_bytes: 400_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
-    // The second term replaces the batches by others of a different size, in segments of the same names.
+    // In term 2, the test replaces the batches with batches of different sizes. The segment names stay the same.
     for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
         truncate(&log, None).expect("truncated");
         for index in 0..400 {
@@ -421,7 +421,7 @@ fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_inde
             let size = sizes[index as usize % 2];
             append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
         }
-        // The first pass loads the indexes. In the second, most segments have only an outline.
+        // The first pass loads the indexes. In the second pass, the cache holds only the outline of most segments.
         let mut unsearched = 0;
         for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
             let (first, end) = (Offset(2 * index), Offset(800));

@@ -53,7 +53,7 @@ fn mend_with(disk: &MemoryDisk, runs: &[Vec<Batch>]) -> Result<MendReport, MendE
     mend(disk, dir(), runs, RaftIndex(0))
 }
 
-/// Reads the whole log, and returns what it lacks.
+/// Reads the whole log, and returns a report of its missing entries.
 fn lacks(disk: &MemoryDisk) -> MendReport {
     mend_with(disk, &[]).expect("read through")
 }
@@ -780,7 +780,7 @@ fn a_log_begins_after_the_purge_of_another_copy_in_spite_of_a_crash_at_any_step(
     let (disk, healthy) = filled();
     disk.flip_bit(&segment_paths(&disk)[0], 8 * 300);
     let damaged = lacks(&disk).left[0].from_index.0 as usize;
-    // A later leader has replaced the last entries of this log, and the other copy continues beyond it.
+    // On the other replica, a later leader has replaced this log's last entries and appended further ones.
     let other = replaced_from(&healthy, 17, 9, 5);
     let (start, mut steps) = (disk.crash(0), 0);
     for upto in damaged..other.len() - 1 {
@@ -807,7 +807,7 @@ fn a_log_begins_after_the_purge_of_another_copy_in_spite_of_a_crash_at_any_step(
             let (log, _) = open(&after, small_segments());
             let checkpoint = log.read_checkpoint().expect("it is read");
             assert_eq!(checkpoint, Some((purged.index, b"state".to_vec())), "{what}");
-            // The log keeps the entries after the mark, unless they do not continue the other copy.
+            // The log keeps the entries after the purge mark, unless they conflict with the other replica.
             let kept = read_good(&log);
             match upto {
                 ..17 => assert_eq!(kept, healthy[upto + 1..], "{what}"),

@@ -90,7 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the log should hold.
+/// The expected content of the log.
 #[derive(Debug, Default, Clone, PartialEq)]
 struct Model {
     /// All entries from 0 on, including purged ones.

@@ -16,7 +16,7 @@ const ROUNDING_US: u64 = 1000;
 pub struct QueueCounts {
     /// Messages sent, repeats not counted.
     pub sent: u64,
-    /// Messages for which a DONE was confirmed, in their own queue or as a dead letter.
+    /// Messages for which a DONE was confirmed, in their original queue or in the dead-letter queue.
     pub finished: u64,
     /// Messages that were received as a dead letter.
     pub dead: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Delivery {
     pub asked_us: u64,
     /// When the message arrived.
     pub at_us: u64,
-    /// When the worker sent its RECEIVE, or its last HOLD that was confirmed.
+    /// When the worker sent its last confirmed HOLD, or its RECEIVE if no HOLD was confirmed.
     extended_us: u64,
     returning_us: Option<u64>,
     /// When the worker first sent a DONE.
@@ -51,7 +51,7 @@ impl Delivery {
         (this.is_dead && !other.is_dead) || (self.is_in(other) && this.attempt > other.attempt)
     }
 
-    /// Whether this is a delivery of the same stored message as `task`, in whichever attempt.
+    /// Whether this is a delivery of the same stored message as `task`. The attempt numbers may differ.
     pub fn is_in(&self, task: Task) -> bool {
         (self.task.is_dead, self.task.id) == (task.is_dead, task.id)
     }

@@ -4,8 +4,8 @@
 //! gaps, separately from records. Times are in microseconds of the test harness's own monotonic clock.
 //!
 //! The harness must follow three rules. A sender repeats a message with PRODUCE_ONCE until it is acknowledged. A worker
-//! repeats a DONE until it is answered. A HOLD asks for the same timeout as the RECEIVE did, because a request may be
-//! carried out late, and a shorter timeout could then replace a longer one.
+//! repeats a DONE until it is answered. A HOLD asks for the same timeout as the RECEIVE did, because the broker may
+//! execute a request late, and a shorter timeout could then replace a longer one.
 
 use std::fmt;
 
@@ -14,15 +14,15 @@ use std::fmt;
 pub struct Task {
     /// The number of the message, taken from its payload.
     pub message: u64,
-    /// The number that the test harness gave to the queue. A dead-letter queue has the number of its source.
+    /// The number that the test harness gave to the queue. A dead-letter queue has the number of its source queue.
     pub queue: u16,
     /// Whether the message came from the dead-letter queue.
     pub is_dead: bool,
     /// The number of the message's group, or 0 if it has none.
     pub group: u32,
-    /// The id in the receipt.
+    /// The broker's id of the message. It is the first part of the receipt (`id.attempt`) that the worker got.
     pub id: u64,
-    /// The attempt in the receipt.
+    /// The number of this delivery attempt. It is the second part of the receipt.
     pub attempt: u32,
 }
 
@@ -68,8 +68,8 @@ pub enum QueueEvent {
         /// When the message arrived.
         at_us: u64,
     },
-    /// A worker got an answer, so its connection was still open when it sent the request. A broker returns the messages
-    /// of a connection that has ended, and the worker may learn of the end much later.
+    /// A worker got an answer, so its connection was still open when it sent the request. This matters because the
+    /// broker requeues the messages of a closed connection, and the worker may notice the close much later.
     Open {
         /// The id of the connection.
         connection: u32,

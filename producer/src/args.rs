@@ -158,7 +158,7 @@ fn interval(text: &str) -> Result<Duration, String> {
 pub struct Settings {
     /// The brokers, each `host:port`.
     pub brokers: Vec<String>,
-    /// The key and the certificate authorities.
+    /// The key for logging in to the brokers, and the trusted certificate authorities.
     pub login: Login,
     /// The producer's name.
     pub id: String,

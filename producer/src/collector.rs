@@ -160,7 +160,7 @@ pub struct Child {
 /// Starts a collector process.
 ///
 /// # Errors
-/// When this process has several threads, or the kernel gives no process or pipe.
+/// When this process has several threads, or the kernel refuses to create a process or a pipe.
 pub fn fork(collector: Collector, plan: &Plan) -> Result<Child, ForkError> {
     let threads = threads().map_err(ForkError::Status)?;
     if threads != 1 {
@@ -257,7 +257,7 @@ fn exit_code(collector: Collector, ended: Option<io::Result<Infallible>>) -> i32
     }
 }
 
-/// Resets what the child has inherited and must not keep: open files, signal handling and the process name.
+/// Resets the state that the child has inherited and must not keep: open files, signal handling and the process name.
 fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
     // The signal that the kernel sends when the parent dies. This process has nothing to clean up, so it can be ended
     // with SIGKILL, which cannot be blocked.

@@ -61,7 +61,7 @@ pub struct Outbox {
     in_flight: BTreeMap<u64, InFlight>,
     /// The number of samples that brokers refused permanently.
     refused: u64,
-    /// The number of samples that were refused for lack of a right.
+    /// The number of samples that were refused because the producer lacks the permission to write to their topic.
     forbidden: u64,
     is_up: bool,
     /// Whether the number of waiting samples has been logged since a broker last replied.
@@ -187,8 +187,8 @@ impl Outbox {
         self.is_up = true;
     }
 
-    /// Logs a sample that a broker has refused permanently. Without a right, every sample of a topic is refused. These
-    /// refusals are logged only when their number has doubled.
+    /// Logs a sample that a broker has refused permanently. If the producer may not write to a topic, every sample of
+    /// that topic is refused. Such refusals are therefore logged only each time their count has doubled.
     fn report(&mut self, sequence: u64, error: &WireError) {
         if error.code != ErrorCode::Forbidden {
             return warn!("the broker refused sample {sequence} for good: {error}");

@@ -1,4 +1,4 @@
-//! Writes the records of the collectors for containers and applications into the pipe to its parent process.
+//! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
 //! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is
 //! full, the parent is given a moment to read. After that, the remaining samples are dropped and
@@ -59,7 +59,7 @@ impl Lines {
         self.ends.push(self.samples.len());
     }
 
-    /// Adds a sample of a series, which is dropped if the pipe is full.
+    /// Adds a sample of an application's metric (Prometheus or StatsD). The sample is dropped if the pipe is full.
     pub fn record(&mut self, record: &Record) {
         write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
         self.ends.push(self.samples.len());

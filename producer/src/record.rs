@@ -40,7 +40,7 @@ pub enum Said {
 }
 
 impl Record {
-    /// Whether the record is a sample of a machine or a container. Only those get rollups.
+    /// Whether the record is a sample of a machine or a container. Only such samples are summarized in rollups.
     #[must_use]
     pub fn is_sample(&self) -> bool {
         self.topic.starts_with("metrics/") && !self.topic.starts_with(series::PREFIX)
@@ -48,7 +48,7 @@ impl Record {
 
     /// Returns the partition key. The key names the machine or container that the record describes, so all records
     /// about one machine or container stay in order. The key is the part of the topic after `/docker/`, without the
-    /// metric's name if the topic has one. The key of a series is its source.
+    /// metric's name if the topic has one. For an application's metric, the key is the topic's `job/instance` part.
     #[must_use]
     pub fn key(&self) -> &str {
         if let Some(source) = series::source(&self.topic) {

@@ -16,7 +16,7 @@ fn groups(lines: Vec<Line>, grouping: &Grouping) -> BTreeMap<Labels, Vec<Line>> 
     groups
 }
 
-/// Returns a line for each group. `function` gets the number of a step, and the group's values at that step.
+/// Returns a series for each group. `function` gets the index of a step, and the group's values at that step.
 pub fn reduce(
     lines: Vec<Line>,
     grouping: &Grouping,
@@ -50,7 +50,7 @@ pub fn best(lines: Vec<Line>, grouping: &Grouping, counts: &[f64], is_top: bool)
     all
 }
 
-/// Sorts lines by their first values. Only the answer to an instant query keeps this order.
+/// Sorts series by their first values. Only the answer to an instant query keeps this order.
 pub fn sort(lines: &mut [Line], is_descending: bool) {
     let first = |line: &Line| line.values[0].unwrap_or(f64::NAN);
     lines.sort_by(|a, b| ranking(first(a), first(b), is_descending));

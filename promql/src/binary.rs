@@ -12,7 +12,7 @@ use crate::expr::{Binary, Operator};
 use crate::functions::Admit;
 use crate::labels::{Labels, NAME, get, set};
 
-/// For one set of matching labels: the lines of a vector that have them, and for each step the one that has a value.
+/// The series of a vector that share one set of matching labels. `chosen` says which of them has a value at each step.
 struct Partners<'a> {
     lines: Vec<&'a Line>,
     chosen: Vec<Choice>,
@@ -98,7 +98,7 @@ impl Binary {
         all
     }
 
-    /// Keeps the values that have a partner among `others`, or those that have none.
+    /// Keeps the values that have a match in `others` if `wants_partner` is true, and otherwise those without a match.
     fn filter(&self, mut lines: Vec<Line>, others: &[Line], wants_partner: bool) -> Vec<Line> {
         let others = self.partners(others);
         for line in &mut lines {
@@ -111,7 +111,7 @@ impl Binary {
         lines
     }
 
-    /// Combines each line of `lines` with its partner in `ones`. `is_swapped` if `ones` is the left operand.
+    /// Combines each series of `lines` with its match in `ones`. `is_swapped` is true if `ones` is the left operand.
     fn join(
         &self,
         lines: &[Line],
@@ -148,7 +148,7 @@ impl Binary {
         Ok(joined)
     }
 
-    /// Returns the labels of the result of a line and its partner.
+    /// Returns the labels of the series that results from combining two matching series.
     fn labels(&self, own: &Labels, partner: &Labels) -> Labels {
         let mut labels = own.clone();
         self.rename(&mut labels);

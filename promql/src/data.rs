@@ -1,4 +1,4 @@
-//! What the evaluator takes and returns: samples, steps, lines and errors.
+//! The input and output types of the evaluator: samples, steps, lines (computed series) and errors.
 
 use crate::labels::Labels;
 use crate::matcher::Matcher;
@@ -6,7 +6,7 @@ use crate::matcher::Matcher;
 /// The maximum number of steps of a query. It is the limit of Prometheus, which Grafana observes.
 const STEPS_MAX: i64 = 11_000;
 
-/// The same for a subquery: two months at the default step.
+/// The maximum number of steps of a subquery: two months at the default step.
 const SUBQUERY_STEPS_MAX: i64 = 100_000;
 
 /// Times and durations are within this many milliseconds of zero, about 30,000 years. So their sums cannot overflow.
@@ -33,10 +33,10 @@ pub struct Sample {
     pub ms: i64,
     /// The value.
     pub value: f64,
-    /// 0 if the source returns every sample here. If it returns only one in a while, the length of that while in
-    /// milliseconds. Such a sample stays valid for longer, and a rate reaches back to the sample before it.
+    /// The interval in milliseconds if the source returns only one sample per interval, or 0 if it returns every
+    /// sample. A sample with an interval stays valid for longer, and a rate reaches back to the sample before it.
     pub spacing_ms: u32,
-    /// Whether this is no value, but says that the series has ended (a staleness marker).
+    /// Whether this is a staleness marker, which has no value and says that the series has ended.
     pub is_end: bool,
 }
 
@@ -135,15 +135,15 @@ impl Steps {
 /// Which samples a query depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// The last one before each step.
+    /// The last sample before each step.
     Last,
-    /// Enough to follow the values, as for `rate`. A source may leave some out ([`Sample::spacing_ms`]).
+    /// Enough samples to follow the trend, as for `rate`. A source may leave some out ([`Sample::spacing_ms`]).
     Trend,
-    /// Every one, as for `max_over_time`.
+    /// Every sample, as for `max_over_time`.
     All,
 }
 
-/// What the evaluator asks of a [`Source`].
+/// The evaluator's request for samples from a [`Source`].
 #[derive(Debug, Clone, Copy)]
 pub struct Selection<'a> {
     /// A series is wanted if it satisfies all of these.

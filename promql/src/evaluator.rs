@@ -1,4 +1,4 @@
-//! Walks the tree of a query, and counts what it costs.
+//! Evaluates the tree of a query, and limits its memory and work. A *line* is a computed series ([`Line`]).
 //!
 //! Invariant: in every vector that [`Evaluator::vector`] returns, each line has a value, and no two lines have the same
 //! labels.
@@ -341,7 +341,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns a line that is 1 where `lines` have no value. It has the labels that the selector `expr` fixes.
+/// Returns a series that is 1 where `lines` have no value. Its labels are those that the selector `expr` sets with `=`.
 fn absent(expr: &Expr, lines: &[Line], steps: Steps) -> Line {
     let mut labels = Labels::new();
     if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {

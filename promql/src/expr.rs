@@ -56,7 +56,7 @@ pub struct Binary {
     pub operator: Operator,
     pub left: Expr,
     pub right: Expr,
-    /// Whether a comparison returns 0 or 1, and not the values for which it holds.
+    /// Whether a comparison has the modifier `bool`, and so returns 0 or 1 instead of filtering the values.
     pub is_bool: bool,
     pub matching: Grouping,
     pub many: Option<Many>,
@@ -91,7 +91,7 @@ impl Expr {
         }
     }
 
-    /// Returns the string of an argument that the parser has found to be one.
+    /// Returns the value of a string argument. The parser has already checked that the argument is a string.
     pub fn text(&self) -> &str {
         if let Self::Text(text) = self { text } else { "" }
     }

@@ -1,4 +1,4 @@
-//! The table of all functions, and those that work on instant vectors.
+//! The table of all functions, and the implementations of the functions of instant vectors.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::windows::OverTime;
 /// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
 const LABEL_BYTES_MAX: usize = 16 << 10;
 
-/// Is called with the labels of each new line, and fails if the query has no room or time left for it.
+/// A callback that gets the labels of each new series. It fails if the query has used up its memory or time.
 pub trait Admit: FnMut(&Labels) -> Result<(), Error> {}
 
 impl<T: FnMut(&Labels) -> Result<(), Error>> Admit for T {}

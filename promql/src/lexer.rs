@@ -2,13 +2,13 @@
 
 use crate::data::MS_MAX;
 
-/// Longer signs come first, so that `<=` is not read as `<`.
+/// The operators and punctuation marks. Longer ones come first, so that `<=` is not read as `<`.
 const SIGNS: [&str; 24] = [
     "==", "!=", "<=", ">=", "=~", "!~", "<", ">", "=", "+", "-", "*", "/", "%", "^", "(", ")", "{",
     "}", "[", "]", ",", ":", "@",
 ];
 
-/// The units of a duration in milliseconds. `ms` comes before `m`, for the same reason.
+/// The units of a duration in milliseconds. `ms` comes before `m`, so that it is not read as `m`.
 const UNITS: [(&str, i64); 7] = [
     ("ms", 1),
     ("s", 1_000),
@@ -45,7 +45,7 @@ pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
             }
             Some(quote @ ('"' | '\'' | '`')) => quoted(rest, quote).map_err(|why| (at, why))?,
             Some('0'..='9' | '.') => number(rest).map_err(|why| (at, why))?,
-            // In `[5m:1m]` the colon is a sign. Elsewhere it is a part of a name.
+            // In `[5m:1m]` the colon is punctuation. Elsewhere it is a part of a name.
             Some(first) if is_of_word(first) && !(first == ':' && in_brackets) => {
                 let length = rest.find(|c| !is_of_word(c)).unwrap_or(rest.len());
                 (Token::Word(&rest[..length]), length)

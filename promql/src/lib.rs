@@ -13,8 +13,8 @@
 //! The reference is Prometheus 2.42, and `.ci/metrics` compares the answers with it. The `@` modifier, native
 //! histograms, `holt_winters` and the trigonometric functions are not supported.
 //!
-//! Invariant: the memory and the stack that a query takes are limited, whatever its text is. The source limits its
-//! time.
+//! Invariant: the memory and the stack that a query takes are limited, whatever its text is. The [`Source`] limits the
+//! query's running time.
 
 mod aggregate;
 mod binary;

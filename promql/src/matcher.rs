@@ -4,8 +4,8 @@ use regex_lite::{Regex, RegexBuilder};
 
 use crate::labels::{Labels, get};
 
-/// A compiled regular expression may have this size, and `REGEX_GROWTH` times the size of its text. So counted
-/// repetitions cannot make a short query expensive.
+/// The size limit of a compiled regular expression is this number of bytes plus `REGEX_GROWTH` times the length of its
+/// text. So counted repetitions cannot make a short query expensive.
 const REGEX_BYTES_MIN: usize = 8 << 10;
 const REGEX_GROWTH: usize = 96;
 
@@ -49,7 +49,7 @@ impl Matcher {
         }
     }
 
-    /// Returns the value behind a plain `=`.
+    /// Returns the value of the condition if it was written with a plain `=`.
     pub(crate) fn written_value(&self) -> Option<&str> {
         self.only_value().filter(|_| !self.is_written_as_regex)
     }

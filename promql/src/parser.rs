@@ -16,7 +16,7 @@ const OPERANDS_MAX: usize = 200;
 /// The maximum number of conditions on labels in a query. Each may be a regular expression of a megabyte.
 const MATCHERS_MAX: usize = 200;
 
-/// The step of a subquery that names none. It is the default of Prometheus.
+/// The step of a subquery that does not give a step. It is the default of Prometheus.
 const SUBQUERY_MS: i64 = 60_000;
 
 /// The precedence of `^`, which binds more tightly than a sign and groups to the right.
@@ -89,7 +89,7 @@ impl<'a> Parser<'a> {
         &self.tokens[self.next].1
     }
 
-    /// Skips the next token if it is this sign or keyword.
+    /// Skips the next token if it is this symbol or keyword.
     fn eat(&mut self, wanted: &str) -> bool {
         let is_next = self.sees(wanted);
         self.next += usize::from(is_next);
@@ -163,7 +163,7 @@ impl<'a> Parser<'a> {
         Ok(name)
     }
 
-    /// Parses items between two signs. A comma may follow the last item.
+    /// Parses a list of items between two brackets. A comma may follow the last item.
     fn list<T>(
         &mut self,
         [open, close]: [&str; 2],
@@ -222,7 +222,7 @@ impl<'a> Parser<'a> {
         Ok(Expr::Binary(Box::new(Binary { operator, left, right, is_bool, matching, many })))
     }
 
-    /// Parses what begins with a word: a number, an aggregation, a call or a selector.
+    /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
     fn named(&mut self, at: usize, word: &str) -> Result<Expr, Error> {
         if word.eq_ignore_ascii_case("inf") || word.eq_ignore_ascii_case("nan") {
             return Ok(Expr::Number(word.parse().unwrap_or(f64::NAN)));

@@ -43,13 +43,14 @@ pub fn valid_at(samples: &[Sample], ms: i64) -> Option<&Sample> {
     (!last.is_end && ms - last.ms <= LOOKBACK_MS.max(stands_for_ms(last))).then_some(last)
 }
 
-/// Returns how long a sample stands for those that the source has left out. One further sample may be missing.
+/// Returns how long a sample represents the samples that the source has left out. This is twice the spacing, so that
+/// one returned sample may be missing.
 fn stands_for_ms(sample: &Sample) -> i64 {
     2 * i64::from(sample.spacing_ms)
 }
 
 impl<'a> Window<'a> {
-    /// Selects the samples. Where the source has left samples out, the window is widened to hold two.
+    /// Selects the samples of a window. If the source has left samples out, the window is widened to hold two samples.
     pub fn new(all: &'a [Sample], end_ms: i64, range_ms: i64) -> Self {
         let end = all.partition_point(|it| it.ms <= end_ms);
         let mut start = all[..end].partition_point(|it| it.ms < end_ms - range_ms);

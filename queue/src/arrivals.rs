@@ -1,7 +1,8 @@
 //! Chooses messages for waiting workers from a batch that is not written yet.
 //!
-//! The leader adds the `take` to the same batch, so a message needs one commit from its sender to its worker. This is
-//! only a shortcut. A message that is not chosen here is handed out after its batch is committed.
+//! The leader adds the `take` record, which assigns messages to a worker, to the same batch. So a message needs only
+//! one commit on its way from the sender to the worker. This is only an optimization. A message that is not chosen
+//! here is handed out after its batch is committed.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,11 +14,12 @@ use crate::message::{Options, Topic, group_of, size};
 use crate::offers::ANSWER_BYTES;
 use crate::table::Table;
 
-/// The messages of a batch that one queue can hand out at once: the position of each in the batch, and its size.
+/// The messages in a batch that one queue can hand out immediately. Each item is a position in the batch and a size.
 pub struct Arrivals(VecDeque<(u64, u32)>);
 
 impl Arrivals {
-    /// Finds up to `max` such messages. No earlier message for the queue may be on its way into the log.
+    /// Finds up to `max` messages in `body` that the queue `name` can hand out immediately. The caller must ensure that
+    /// all earlier messages for this queue have been applied to `table`.
     #[must_use]
     pub fn new(table: &Table, name: &QueueName, body: &Body, max: u64) -> Self {
         let queue = table.get(name.as_str());

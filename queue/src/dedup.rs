@@ -1,7 +1,7 @@
 //! Recognizes messages whose deduplication id was used in the last five minutes.
 //!
-//! A duplicate is stored in the log like any record, but does not enter its queue. Only the times of records decide
-//! what is forgotten, so every copy of the partition drops the same messages.
+//! A duplicate is stored in the log like any record, but does not enter its queue. The expiry of an id depends only on
+//! the timestamps of records, so every replica of the partition drops the same messages.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,13 +12,13 @@ use crate::message::hash;
 /// The offset at which a queue was created, and the hash of a deduplication id.
 type Key = (u64, u128);
 
-/// A key, with the time and the id of the message that used it first.
+/// The first use of a deduplication id: its key, and the time and the id of the message that used it.
 pub(crate) type Use = (Key, u64, u64);
 
 /// The recent deduplication ids of a partition.
 #[derive(Debug, Default)]
 pub(crate) struct Dedup {
-    /// Oldest first.
+    /// The first use of each deduplication id, oldest first.
     pub uses: VecDeque<Use>,
     ids: HashMap<Key, u64>,
 }
@@ -28,7 +28,7 @@ impl Dedup {
         Self { ids: uses.iter().map(|(key, _, id)| (*key, *id)).collect(), uses }
     }
 
-    /// Notes that the message `id` uses a deduplication id. Returns false if it is a duplicate.
+    /// Records that the message `id` uses the deduplication id `dedup`. Returns false if the message is a duplicate.
     pub fn admit(&mut self, queue: u64, dedup: &[u8], time_ms: u64, id: u64) -> bool {
         let key = (queue, hash(dedup));
         let is_new = *self.ids.entry(key).or_insert(id) == id;
@@ -55,7 +55,8 @@ impl Dedup {
     }
 }
 
-/// Whether an id has expired at `time_ms`. An id from far in the future expires too, because the clock was set back.
+/// Whether a deduplication id has expired at `time_ms`. An id that was used far in the future expires too, because
+/// such a time means that the clock was set back.
 fn is_old((_, used_ms, _): &Use, time_ms: u64) -> bool {
     used_ms.abs_diff(time_ms) >= DEDUP_MS
 }

@@ -1,42 +1,43 @@
-//! The records of `$queue/NAME/state`. The payload of each is one [`Fact`] as JSON, so that a person can read it.
+//! Facts: the changes to the state of a queue. Each [`Fact`] is stored as a record in the topic `$queue/NAME/state`.
+//! The payload is JSON, so that a person can read it.
 //!
-//! A fact names its messages and their attempts with absolute numbers. It has an effect only on messages in the state
-//! that it expects. So a client may repeat a request, and a fact that is committed late does no harm.
+//! A fact identifies messages and delivery attempts by absolute numbers. It affects only messages that are in the
+//! expected state. So a client may repeat a request, and a fact that is committed late does no harm.
 
 use std::ops::Range;
 
 use aklight_common::queue::{QueueName, Receipt, Settings};
 use serde::{Deserialize, Serialize};
 
-/// Something that has happened to a queue.
+/// An event that changes the state of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fact {
     /// A worker gets messages.
     Take {
-        /// The messages, with the number of this attempt.
+        /// The messages, with the number of this delivery attempt.
         messages: Vec<Receipt>,
         /// The visibility timeout.
         hold_ms: u32,
-        /// The worker, for people to read.
+        /// A description of the worker. It is only informational.
         by: String,
     },
-    /// A worker gets messages of the batch that holds this record. Their ids were not known when it was written.
+    /// A worker gets messages from the same batch as this record. Their ids were not known when the batch was built.
     TakeNew {
-        /// The messages. In place of an id stands the distance back from this record.
+        /// The messages. Each id is replaced by the distance from the message to this record, counted in offsets.
         before: Vec<Ids>,
         /// The visibility timeout.
         hold_ms: u32,
-        /// The worker, for people to read.
+        /// A description of the worker. It is only informational.
         by: String,
     },
     /// Messages are finished.
     Done(Vec<Receipt>),
-    /// A worker returns messages.
+    /// A worker returns unfinished messages to the queue.
     Back {
         /// The messages.
         messages: Vec<Receipt>,
-        /// The time from this record until they are handed out again.
+        /// The delay before the messages are handed out again, counted from the time of this record.
         delay_ms: u32,
         /// Why the attempt failed.
         reason: String,
@@ -47,7 +48,8 @@ pub enum Fact {
         messages: Vec<Receipt>,
         /// The timeout, counted from now.
         hold_ms: u32,
-        /// Whether the receipt of an earlier attempt counts too, as in SQS. It cannot make a timeout shorter.
+        /// Whether a receipt from an earlier attempt is accepted too, as in SQS. Such a receipt cannot shorten a
+        /// timeout.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         any_attempt: bool,
     },
@@ -55,9 +57,9 @@ pub enum Fact {
     Move {
         /// The messages.
         messages: Vec<Ids>,
-        /// Their new queue, or `None` for the queue that each of them came from.
+        /// The destination queue. If `None`, each message returns to the queue that it originally came from.
         to: Option<QueueName>,
-        /// Whether they move because their last attempt has failed.
+        /// Whether the messages are dead letters, which move because their last attempt has failed.
         dead: bool,
     },
     /// The broker removes messages.
@@ -67,7 +69,7 @@ pub enum Fact {
         /// The reason.
         why: Removal,
     },
-    /// The queue is created, or gets other settings.
+    /// The queue is created, or its settings are changed.
     Settings {
         /// The new settings.
         settings: Settings,
@@ -84,11 +86,11 @@ pub enum Fact {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Removal {
-    /// They have arrived in another queue.
+    /// The messages have arrived in another queue.
     Moved,
-    /// Their time to live has passed.
+    /// The messages' time to live has passed.
     Expired,
-    /// Their records are damaged, and no other broker has a copy.
+    /// The messages' records are damaged, and no other broker has a copy.
     Damaged,
 }
 
@@ -103,7 +105,7 @@ impl Ids {
         self.0..self.0.saturating_add(self.1.into())
     }
 
-    /// Adds these ids to a list. They are joined with the last item if they continue it.
+    /// Appends these ids to a list. They are merged with the list's last item if they directly follow it.
     pub fn add_to(self, list: &mut Vec<Self>) {
         match list.last_mut() {
             Some(last) if last.range().end == self.0 && last.1.checked_add(self.1).is_some() => {
@@ -118,7 +120,7 @@ impl Fact {
     /// Returns the payload of this fact's record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        // Encoding fails only for maps whose keys are not text, and a fact has none.
+        // Encoding fails only for maps whose keys are not strings, and a fact contains no such map.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }

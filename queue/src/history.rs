@@ -1,4 +1,4 @@
-//! The failed attempts of a queue's messages. A dead letter takes them along.
+//! Records the failed delivery attempts of a queue's messages. A dead letter carries this history to its new queue.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 /// The number of attempts that are kept for a message. It equals the default limit of attempts.
 const LINES_MAX: usize = 5;
 
-/// The maximum size of all histories of a queue. Beyond it, the oldest messages lose theirs.
+/// The maximum size of all histories of a queue, in bytes. Beyond it, the histories of the oldest messages are dropped.
 const BYTES_MAX: usize = 4 << 20;
 
-/// For each message that has failed, a line for each attempt: its number, the time in Unix milliseconds, and the
-/// reason.
+/// The history of each message that has failed. A history has one line of text per attempt, with the attempt's number,
+/// the time in Unix milliseconds, and the reason for the failure.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Histories {
     lines: BTreeMap<u64, String>,
@@ -45,7 +45,7 @@ impl Histories {
         self.bytes -= forgotten.map(|(_, lines)| lines.len()).sum::<usize>();
     }
 
-    /// Returns the lines of a message, and the reason in the last of them.
+    /// Returns the history of a message, and the reason for its last failure.
     pub fn of(&self, id: u64) -> Option<(&str, &str)> {
         let lines = self.lines.get(&id)?.strip_suffix('\n')?;
         Some((lines, lines.rsplit('\n').next()?.splitn(3, ' ').nth(2)?))

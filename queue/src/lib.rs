@@ -1,5 +1,5 @@
-//! The state of work queues: which messages wait, which a worker holds, and which are on their way to another queue.
-//! This crate has no log, no clock and no protocol.
+//! The state of work queues: which messages are waiting, which are held by a worker ("in hand"), and which are moving
+//! to another queue. This crate has no log, no clock and no protocol.
 //!
 //! ```text
 //!              take                 done
@@ -9,12 +9,13 @@
 //! delayed   or a timeout         (`move`)
 //! ```
 //!
-//! Every copy of a partition passes its committed records to a [`Table`]. A record is a message, a [`Fact`] about
-//! messages, or a message that retention has written again. The leader asks the table which facts to write next
-//! ([`Offers`], [`Queue::chores`], [`Arrivals`]). These questions change nothing: only committed records do.
+//! Every replica of a partition passes its committed records to a [`Table`]. A record is a message, a state change (a
+//! [`Fact`]), or a *carried* message: a new copy of an unfinished message whose old record retention is about to
+//! delete. The leader asks the table which facts to write next ([`Offers`], [`Queue::chores`], [`Arrivals`]). These
+//! queries do not change the state; only committed records change it.
 //!
-//! Timers are the one part of the state that is not replicated. Each copy counts them on its own monotonic clock, and
-//! only those of the leader have an effect.
+//! Timers are the only part of the state that is not replicated. Each replica runs them on its own monotonic clock, and
+//! only the leader's timers have an effect.
 
 mod arrivals;
 mod dedup;

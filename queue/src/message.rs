@@ -5,22 +5,22 @@ use aklight_common::queue::{
 };
 use aklight_common::record::{Extras, ExtrasBuf, Record};
 
-/// The bytes that a message counts for besides its key, payload and headers. They cover the framing of its record, also
-/// after retention has added two headers.
+/// The number of bytes that are added to a message's key, payload and headers to get its size. They cover the framing
+/// of the record, including the two headers that a carried copy gets (see [`Topic::Carried`]).
 const OVERHEAD_BYTES: usize = 64;
 
-/// The first header of a carried message: its id.
+/// The first header of a record in [`Topic::Carried`]: the id of the message.
 const ID: &str = "$id";
 
-/// The second header of a carried message: when it was sent, in microseconds since the Unix epoch.
+/// The second header of a record in [`Topic::Carried`]: when the message was sent, in Unix microseconds.
 const SENT: &str = "$sent";
 
 /// The kinds of topics that a queue has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
-    /// `$queue/NAME`: messages. Clients may write only this one.
+    /// `$queue/NAME`: messages. Clients may write only to this topic.
     Messages,
-    /// `$queue/NAME/state`: facts.
+    /// `$queue/NAME/state`: the changes to the queue's state (facts).
     State,
     /// `$queue/NAME/carried`: unfinished messages that were written again before retention deleted their records.
     Carried,
@@ -52,7 +52,7 @@ impl Topic {
     }
 }
 
-/// What the sender of a message has asked for in its headers.
+/// The options that the sender of a message has set in the message's headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Options<'a> {
     pub(crate) delay_ms: Option<u32>,
@@ -106,7 +106,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Returns the bytes that a message counts for in the limits of its queue.
+/// Returns the size of a message in bytes, as it is counted against the limits of its queue.
 #[must_use]
 pub fn size(record: &Record<'_>) -> u32 {
     let headers = record.extras.headers().map(|(name, value)| name.len() + value.len());
@@ -127,7 +127,7 @@ pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
     number(record.extras.headers().next().filter(|(name, _)| *name == ID)?.1)
 }
 
-/// Returns the time and the headers with which a message was sent, if the record is a carried copy of it.
+/// Returns the original time and headers of a message in [`Topic::Carried`]. Returns `None` for other records.
 #[must_use]
 pub fn original(record: &Record<'_>) -> Option<(u64, ExtrasBuf)> {
     carried_id(record)?;
@@ -136,7 +136,7 @@ pub fn original(record: &Record<'_>) -> Option<(u64, ExtrasBuf)> {
     Some((sent_us, rebuild(record.extras, headers)))
 }
 
-/// Returns the headers that a message has in the queue to which it moves: its attributes, and then `added`.
+/// Returns the headers for a message that moves to another queue: its headers without a leading `$`, and then `added`.
 #[must_use]
 pub fn moved_headers(extras: Extras<'_>, added: &[(&str, String)]) -> ExtrasBuf {
     let attributes = extras.headers().filter(|(name, _)| !name.starts_with('$'));
@@ -163,8 +163,8 @@ pub(crate) fn hash(bytes: &[u8]) -> u128 {
     bytes.iter().fold(BASIS, |hash, byte| (hash ^ u128::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// Returns the number that stands for a group, or 0 for no group. Two groups with the same number would only take
-/// turns as if they were one.
+/// Returns the number of the message group with this key, or 0 for no group. The number is a hash. A collision is
+/// harmless: the two groups are then delivered in order as one group.
 pub(crate) fn group_of(key: &[u8]) -> u64 {
     if key.is_empty() {
         return 0;

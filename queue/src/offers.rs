@@ -1,6 +1,6 @@
 //! Chooses the messages that workers get next.
 //!
-//! The oldest message comes first. A group gives its next message only when the earlier ones are finished.
+//! The oldest message comes first. A group's next message is handed out only when its earlier messages are finished.
 
 use std::collections::btree_set;
 
@@ -10,11 +10,11 @@ use crate::queue::Queue;
 use crate::run::{Each, Moment, Run, Turn};
 use crate::runs::Runs;
 
-/// A worker gets no further message when its answer has about this many bytes.
+/// The approximate maximum size, in bytes, of the messages in one answer to a worker.
 pub(crate) const ANSWER_BYTES: u64 = 4 << 20;
 
-/// From this attempt on a message is handed out alone. It may be what makes workers crash, and the messages beside it
-/// would then lose their attempts too.
+/// From this attempt on, a message is handed out alone. The message may be crashing its workers, and any messages
+/// delivered together with it would then use up their attempts too.
 const ALONE_FROM: u32 = 3;
 
 /// The messages of a queue that can be handed out. Each call of [`Offers::pick`] continues where the last one ended.
@@ -22,9 +22,9 @@ pub struct Offers<'a> {
     runs: &'a Runs,
     now: Moment,
     ready: btree_set::Iter<'a, u64>,
-    /// The run that is next, and how many of its messages are picked already.
+    /// The id of the next run to pick from, and the number of its messages that are already picked.
     next: Option<(u64, u32)>,
-    /// How many more messages may be in hand.
+    /// How many more messages may be handed out before workers hold `IN_HAND_MAX` messages.
     room: u64,
 }
 
@@ -36,7 +36,7 @@ struct Picked {
 }
 
 impl Picked {
-    /// Adds messages of a run from the id `id` on, at most `count`. Returns how many were added.
+    /// Adds up to `count` messages of a run, starting with the message `id`. Returns how many were added.
     fn add(&mut self, id: u64, run: &Run, count: u32) -> u32 {
         let attempt = run.each.attempts.saturating_add(1);
         let fit = self.bytes_left.div_ceil(run.bytes_of(1).max(1).into());
@@ -113,8 +113,8 @@ impl<'a> Offers<'a> {
         limits.is_ready(each) && limits.expiry(each).is_none_or(|at| at > self.now.log_ms)
     }
 
-    /// Whether a worker holds a message of the group. That can be a later one than the first, if the worker got
-    /// several and has returned the first.
+    /// Whether a worker holds any message of the group. Checking the first message is not enough, because a worker may
+    /// have received several messages and returned only the first.
     fn is_held(&self, group: u64) -> bool {
         let mut taken = self.runs.of_group(group).take_while(|(_, run)| run.each.attempts > 0);
         taken.any(|(_, run)| matches!(run.each.turn, Turn::HeldUntil(_)))

@@ -14,7 +14,7 @@ use crate::message::{Options, group_of, size};
 use crate::run::{Each, Moment, Move, Run, State, Turn, size_class};
 use crate::runs::{Limits, Runs};
 
-/// The maximum number of runs that the leader names in one fact of its own. The others follow in the next one.
+/// The maximum number of runs of messages in one fact that the leader generates. Further runs go into the next fact.
 const RUNS_MAX: usize = 4096;
 
 const TIMED_OUT: &str = "the visibility timeout passed";
@@ -31,14 +31,14 @@ pub struct Queue {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {
-    /// The offset of the record that created the queue. It tells the queue from earlier ones of the same name.
+    /// The offset of the record that created the queue. It distinguishes the queue from earlier ones of the same name.
     created: u64,
     created_ms: u64,
     /// The offset of the record that gave the queue its settings.
     changed: u64,
     changed_ms: u64,
     sent: u64,
-    /// The number of messages that have begun to move.
+    /// The total number of messages that have begun to move to another queue.
     moves: u64,
 }
 
@@ -46,7 +46,7 @@ struct Head {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SavedQueue<R>(QueueName, Vec<u8>, Head, Histories, Vec<(u64, R)>);
 
-/// Messages with consecutive ids, and where their records are.
+/// A range of messages with consecutive ids, and the location of their records in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// The ids, and the number of attempts so far, which may be 0.
@@ -55,7 +55,7 @@ pub struct Piece {
     pub at: u64,
     /// The time of the first attempt in Unix milliseconds, or 0.
     pub first_taken_ms: u64,
-    /// The move, if the messages are moving.
+    /// The details of the move, if the messages are moving to another queue.
     pub moving: Option<Arc<Move>>,
 }
 
@@ -113,7 +113,7 @@ impl Queue {
         self.head.changed
     }
 
-    /// Returns the queue as people see it.
+    /// Returns a summary of the queue for display to users.
     #[must_use]
     pub fn view(&self, partition: PartitionId) -> QueueView {
         let Counts { waiting, delayed, in_hand, moving, .. } = self.runs.counts;
@@ -161,7 +161,7 @@ impl Queue {
         }
     }
 
-    /// Applies a fact about messages. `offset` and `time_ms` are those of its record.
+    /// Applies a fact about messages. `offset` and `time_ms` are the offset and the time of the fact's record.
     pub(crate) fn apply(&mut self, fact: Fact, offset: u64, time_ms: u64, now: Moment) {
         match fact {
             Fact::Take { messages, hold_ms, .. } => {
@@ -211,14 +211,14 @@ impl Queue {
             Fact::Purge {} => {
                 (self.runs, self.histories) = (Runs::new(self.limits(), []), Histories::default());
             }
-            // The table applies these two, because they create and delete queues.
+            // `Table::apply` handles these two facts, because they create and delete queues.
             Fact::Settings { .. } | Fact::Delete {} => {}
         }
     }
 
     fn take(&mut self, taken: Receipt, hold_ms: u32, time_ms: u64, now: Moment) {
-        // A take can have the same attempt as the one before it, if the leader gave up waiting for that one. Only the
-        // later one hands the messages out, so its timeout counts.
+        // A `take` can repeat the attempt number of the previous `take`, if the leader stopped waiting for that
+        // record's commit. Only the later `take` delivers the messages to a worker, so its timeout applies.
         let test = |e: &Each| e.attempts < taken.attempt && !e.is_moving() || holds(taken)(e);
         self.change(taken.ids(), test, now, |this, ids, each| {
             if each.is_in_hand() && each.attempts < taken.attempt {
@@ -265,7 +265,8 @@ impl Queue {
         }
     }
 
-    /// Checks a fact that was just applied. Returns one flag per receipt: whether the fact holds for all its messages.
+    /// Checks the effect of a fact that was just applied. Returns one flag per receipt, which is true if all messages
+    /// of the receipt are in the state that the fact requested.
     pub(crate) fn confirms(&self, fact: &Fact) -> Vec<bool> {
         let count = |receipt: &Receipt, test: &dyn Fn(&Each) -> bool| {
             self.pieces(receipt.ids(), test).map(|piece| piece.receipt.count).sum::<u32>()
@@ -300,7 +301,7 @@ impl Queue {
         })
     }
 
-    /// Returns those of these messages that are in hand in the attempt of their receipt.
+    /// Returns the messages of `receipts` that a worker still holds, with the same attempt number as in the receipt.
     #[must_use]
     pub fn held(&self, receipts: &[Receipt]) -> Vec<Piece> {
         receipts.iter().flat_map(|receipt| self.pieces(receipt.ids(), holds(*receipt))).collect()
@@ -319,7 +320,7 @@ impl Queue {
         self.some(old.map(|(id, _)| *id), bytes_max)
     }
 
-    /// Returns moving messages in the order of their sequences, up to about `bytes_max` bytes.
+    /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.
     #[must_use]
     pub fn moving(&self, bytes_max: u64) -> Vec<Piece> {
         self.some(self.runs.moving.iter().map(|(_, id)| *id), bytes_max)
@@ -343,14 +344,14 @@ impl Queue {
         pieces
     }
 
-    /// Returns the failed attempts of a message, a line each, and the reason of the last one.
+    /// Returns the failed attempts of a message, one line per attempt, and the reason for the last failure.
     #[must_use]
     pub fn history(&self, id: u64) -> Option<(&str, &str)> {
         self.histories.of(id)
     }
 
-    /// Returns the facts that the leader must write without being asked: messages that have expired, and messages that
-    /// have had their last attempt.
+    /// Returns the facts that the leader must write without a client's request. They remove expired messages, and move
+    /// messages that have used up their attempts to the dead-letter queue.
     pub fn chores(&self, now: Moment) -> impl Iterator<Item = Fact> + use<> {
         let expired = self.runs.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
         let expired = self.ids(expired);
@@ -363,7 +364,8 @@ impl Queue {
         remove.into_iter().chain(spent)
     }
 
-    /// Returns the next messages for a redrive: those before the id `below` that no worker holds.
+    /// Returns the next messages for a redrive, which moves dead letters out of this queue. These are the waiting or
+    /// delayed messages with an id below `below`.
     #[must_use]
     pub fn free(&self, below: u64) -> Option<Vec<Ids>> {
         let is_free = |run: &Run| matches!(run.each.turn, Turn::Ready | Turn::DelayedUntil(_));
@@ -385,12 +387,12 @@ impl Queue {
     }
 }
 
-/// Returns a test for messages that are in hand in the attempt of this receipt.
+/// Returns a predicate that matches messages that a worker holds with the attempt number of this receipt.
 fn holds(receipt: Receipt) -> impl Fn(&Each) -> bool {
     move |each| each.is_in_hand() && each.attempts == receipt.attempt
 }
 
-/// Returns a test for messages whose timeout this receipt may set to `new_ms`. See [`Fact::Hold`].
+/// Returns a predicate that matches messages whose timeout this receipt may set to `new_ms`. See [`Fact::Hold`].
 fn may_hold(receipt: Receipt, new_ms: u32, any_attempt: bool) -> impl Fn(&Each) -> bool {
     move |each| {
         let is_longer = matches!(each.state, State::InHand { hold_ms } if hold_ms <= new_ms);

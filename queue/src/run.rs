@@ -1,7 +1,7 @@
-//! A run is a number of messages with consecutive ids that are in the same state.
+//! A run is a sequence of messages with consecutive ids that are in the same state.
 //!
-//! A queue stores runs and not single messages. A batch of a thousand messages without groups therefore takes as much
-//! memory as one message, and a fact about all of them takes as much time.
+//! A queue stores runs and not single messages. So a batch of a thousand messages without groups takes no more memory
+//! than one message, and changing the state of all of them takes no more time.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ const JOINED_BYTES_MAX: u32 = 1 << 30;
 /// Messages below this size may share a run, whatever their sizes are.
 const SMALL_BYTES: u32 = 1 << 10;
 
-/// Returns the class of a message's size. A part of a run is assumed to have messages of the run's average size, so a
-/// run must not mix large messages with small ones.
+/// Returns the size class of a message. Only messages of one class share a run. The reason is that the size of a part
+/// of a run is estimated from the run's average, which would be wrong if large and small messages were mixed.
 pub(crate) fn size_class(bytes: u32) -> u8 {
     bytes.max(SMALL_BYTES - 1).ilog2() as u8
 }
@@ -23,7 +23,7 @@ pub(crate) fn size_class(bytes: u32) -> u8 {
 /// The present time on the two clocks of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
-    /// The time that a record would get now, in Unix milliseconds.
+    /// The log time: the timestamp that a new record would get now, in Unix milliseconds.
     pub log_ms: u64,
     /// The monotonic clock, in milliseconds. Its values mean nothing on another broker.
     pub steady_ms: u64,
@@ -40,27 +40,28 @@ impl Moment {
 /// Messages with consecutive ids, whose records have consecutive offsets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// The offset of the first message's record. It equals the message's id until retention carries it forward.
+    /// The offset of the first message's record. It equals the message's id, unless the record was copied to the end of
+    /// the log to save it from retention.
     pub at: u64,
     pub count: u32,
     pub bytes: u32,
     pub each: Each,
 }
 
-/// What all messages of a run have in common.
+/// The properties that all messages of a run have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Each {
-    /// The second in which they were sent, since the Unix epoch.
+    /// The time at which the messages were sent, in seconds since the Unix epoch.
     pub sent_s: u64,
-    /// The number of their group, or 0.
+    /// The number of the messages' group, or 0 if they have no group.
     pub group: u64,
-    /// The log time before which they are not handed out, or 0.
+    /// The log time (`Moment::log_ms`) before which the messages are not handed out, or 0 if they have no delay.
     pub due_ms: u64,
     /// The length of the delay that ends at `due_ms`.
     pub delay_ms: u32,
-    /// The log time at which their own time to live ends, or 0.
+    /// The log time at which the time to live set by the sender ends, or 0 if the sender set none.
     pub expires_ms: u64,
-    /// The log time of their first attempt, or 0.
+    /// The log time of the first delivery attempt, or 0 if there has been no attempt.
     pub first_taken_ms: u64,
     pub attempts: u32,
     pub size_class: u8,
@@ -74,7 +75,7 @@ pub(crate) struct Each {
 pub(crate) enum State {
     #[default]
     Waiting,
-    /// The message stays in this state when its timeout passes, because nothing is written then.
+    /// A worker has taken the message. The state remains after the timeout passes, because a timeout writes no record.
     InHand {
         hold_ms: u32,
     },
@@ -96,15 +97,15 @@ pub(crate) enum Turn {
 pub struct Move {
     pub(crate) first_id: u64,
     pub(crate) first_sequence: u64,
-    /// The new queue, or `None` for the queue that each message came from.
+    /// The destination queue. If `None`, each message returns to the queue that it originally came from.
     pub to: Option<QueueName>,
     /// Whether the messages move because their last attempt has failed.
     pub dead: bool,
 }
 
 impl Move {
-    /// Returns the sequence with which a message is written to its new queue. Every leader uses the same one, so the
-    /// message arrives once.
+    /// Returns the sequence number with which a message is written to its new queue. Every leader computes the same
+    /// number, so a repeated write is recognized as a duplicate and the message arrives only once.
     #[must_use]
     pub const fn sequence(&self, id: u64) -> u64 {
         self.first_sequence + (id - self.first_id)
@@ -130,7 +131,7 @@ impl Run {
         (u64::from(self.bytes) * u64::from(count) / u64::from(self.count)) as u32
     }
 
-    /// Whether `next`, whose ids follow those of this run, can become a part of it.
+    /// Whether the run `next` can be merged into this run. The ids of `next` must directly follow this run's ids.
     pub fn is_continued_by(&self, next: &Self) -> bool {
         self.at + u64::from(self.count) == next.at
             && self.bytes < JOINED_BYTES_MAX
@@ -145,7 +146,7 @@ impl Each {
         self.delay_ms = delay_ms;
     }
 
-    /// Starts the timer that the state needs.
+    /// Sets `turn` according to `state`, and so starts the delay or the visibility timeout, if there is one.
     pub fn start_timer(&mut self, now: Moment) {
         self.turn = match self.state {
             State::Moving(_) => Turn::Moving,

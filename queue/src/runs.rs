@@ -1,10 +1,10 @@
-//! The unfinished messages of one queue, with the indexes that say what to do next.
+//! The unfinished messages of one queue, with indexes that find the next messages to hand out, move or expire.
 //!
 //! Runs change in two steps: [`Runs::cut`] takes messages out, and [`Runs::put`] puts them back in another state. These
 //! two functions keep the indexes and the counts correct.
 //!
-//! Invariant: a run is in `ready` if its turn has come, it has attempts left, and it is the first run of its group. So
-//! a blocked group costs nothing when messages are handed out, however many messages it has.
+//! Invariant: a run is in `ready` if its `turn` is `Ready`, it has attempts left, and it is the first run of its group.
+//! So a blocked group costs nothing when messages are handed out, however many messages it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,12 +27,12 @@ impl Limits {
             && self.attempts.is_some_and(|limit| each.attempts >= limit)
     }
 
-    /// Whether the messages may be handed out, apart from their group and their time to live.
+    /// Whether the messages may be handed out. Their group and their time to live are not checked.
     pub fn is_ready(self, each: &Each) -> bool {
         each.turn == Turn::Ready && !self.is_spent(each)
     }
 
-    /// Returns the log time at which the messages expire, if they do.
+    /// Returns the log time at which the messages expire, or `None` if they have no time to live.
     pub fn expiry(self, each: &Each) -> Option<u64> {
         let own = (each.expires_ms > 0).then_some(each.expires_ms);
         let of_queue = self.ttl_ms.map(|ttl_ms| ttl_ms.saturating_add((each.sent_s + 1) * 1000));
@@ -40,7 +40,7 @@ impl Limits {
     }
 }
 
-/// Runs by the id of their first message. Every index ends with that id.
+/// The runs of a queue. A run is identified by the id of its first message. Every index key ends with this id.
 #[derive(Debug, Default)]
 pub(crate) struct Runs {
     pub by_id: BTreeMap<u64, Run>,
@@ -48,14 +48,14 @@ pub(crate) struct Runs {
     pub ready: BTreeSet<u64>,
     /// The runs that must become dead letters.
     pub spent: BTreeSet<u64>,
-    /// The moving runs, by sequence.
+    /// The runs that are moving to another queue, ordered by sequence number.
     pub moving: BTreeSet<(u64, u64)>,
     /// The runs that have a timer, by monotonic time.
     pub timers: BTreeSet<(u64, u64)>,
     /// The runs that can expire, by log time.
     pub expiries: BTreeSet<(u64, u64)>,
     groups: BTreeSet<(u64, u64)>,
-    /// The numbers of messages. `sent` and `done` are not used.
+    /// The number of messages in each state. The fields `sent` and `done` are not used.
     pub counts: Counts,
     pub bytes: u64,
 }
@@ -68,7 +68,7 @@ impl Runs {
         this
     }
 
-    /// Returns the runs that have one of these ids.
+    /// Returns the runs that contain a message with an id in `ids`.
     pub fn overlapping(&self, ids: Range<u64>) -> impl Iterator<Item = (u64, &Run)> {
         let before = self.by_id.range(..ids.start).next_back();
         let before = before.filter(|(id, run)| **id + u64::from(run.count) > ids.start);
@@ -101,7 +101,7 @@ impl Runs {
         pieces
     }
 
-    /// Adds messages. They join the run before them if they continue it.
+    /// Adds a run. It is merged into the preceding run if the two are adjacent and have the same properties.
     pub fn put(&mut self, id: u64, run: Run) {
         *self.count_of(run.each.turn) += u64::from(run.count);
         self.bytes += u64::from(run.bytes);
@@ -173,7 +173,7 @@ impl Runs {
         }
     }
 
-    /// Makes the messages ready whose delay or visibility timeout has passed.
+    /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: Moment) {
         while let Some(&(until, id)) = self.timers.first()
             && until <= now.steady_ms
@@ -184,7 +184,7 @@ impl Runs {
         }
     }
 
-    /// Gives every message that is in hand according to the log its full visibility timeout again.
+    /// Restarts the visibility timeout of every message that a worker holds according to the log.
     pub fn restart_timeouts(&mut self, now: Moment) {
         for (id, mut run) in self.cut(0..u64::MAX, Each::is_in_hand) {
             run.each.start_timer(now);

@@ -1,7 +1,7 @@
 //! The queues of one partition.
 //!
-//! The table remembers how far it has applied the log, and ignores records before that point. So a snapshot may hold
-//! a later state than the records that follow it, and the result is the same.
+//! The table remembers how far it has applied the log, and ignores records before that point. So it is harmless if a
+//! snapshot already includes some of the records that are applied after it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,10 +22,10 @@ const QUEUES_MAX: usize = 4096;
 /// message between brokers, which has at most 72 MiB.
 const SAVED_BYTES_MAX: usize = 52 << 20;
 
-/// The bytes of a run in a snapshot. A run takes 25 to 60.
+/// The estimated size in bytes of a run of messages in a snapshot. The real size is 25 to 60 bytes.
 const RUN_BYTES: usize = 48;
 
-/// The bytes of a deduplication id in a snapshot.
+/// The size in bytes of a deduplication id in a snapshot.
 const DEDUP_BYTES: usize = 36;
 
 /// The queues of one partition, by name.
@@ -96,8 +96,9 @@ impl Table {
         self.queues.values()
     }
 
-    /// Returns for each receipt of a fact that was just applied whether the fact holds for all of its messages. For
-    /// settings, the one item says whether the queue has them.
+    /// Checks the effect of a fact that was just applied. Returns one flag per receipt, which is true if all messages
+    /// of the receipt are in the requested state. For `Fact::Settings`, one flag says whether the settings are in
+    /// effect.
     #[must_use]
     pub fn confirms(&self, name: &QueueName, fact: &Fact) -> Vec<bool> {
         match (self.queues.get(name), fact) {
@@ -113,13 +114,13 @@ impl Table {
         self.dedup.first(self.queues.get(name)?.created(), dedup)
     }
 
-    /// Makes the messages ready whose delay or visibility timeout has passed.
+    /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: Moment) {
         self.queues.values_mut().for_each(|queue| queue.runs.advance(now));
     }
 
-    /// Gives every message in hand its full visibility timeout again. A new leader does this, because it does not know
-    /// when the old one handed the messages out.
+    /// Restarts the visibility timeout of every message that a worker holds. A new leader does this, because it does
+    /// not know when the previous leader handed the messages out.
     pub fn restart_timeouts(&mut self, now: Moment) {
         self.queues.values_mut().for_each(|queue| queue.runs.restart_timeouts(now));
     }
@@ -130,13 +131,13 @@ impl Table {
         self.iter().map(|queue| queue.runs.bytes).sum()
     }
 
-    /// Returns how many more bytes a queue accepts, in a partition that keeps `kept_bytes`.
+    /// Returns how many more bytes a queue accepts. `kept_bytes` is the retention limit of the partition.
     ///
-    /// One queue may hold a quarter of that, and all together half. Retention writes unfinished messages again before
-    /// it deletes them, so it would free no space if they filled the log.
+    /// One queue may hold a quarter of `kept_bytes`, and all queues together half. Retention copies unfinished messages
+    /// to the end of the log before it deletes their records, so it would free no space if they filled the log.
     ///
     /// # Errors
-    /// When the queue accepts nothing. The text says why.
+    /// When the queue accepts no more messages. The error text gives the reason.
     pub fn room(&self, name: &str, kept_bytes: u64, now: Moment) -> Result<u64, String> {
         let queue = self.queues.get(name);
         let (own, all) = (queue.map_or(0, |queue| queue.runs.bytes), self.bytes());
@@ -167,7 +168,7 @@ impl Table {
         self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
     }
 
-    /// Returns the table as bytes for a checkpoint. They are empty if the partition has never had a queue.
+    /// Encodes the table for a checkpoint. The result is empty if the partition has never had a queue.
     ///
     /// # Errors
     /// When the table cannot be encoded.
@@ -179,10 +180,10 @@ impl Table {
         postcard::to_allocvec(&(self.end, &self.dedup.uses, queues)).map_err(invalid)
     }
 
-    /// Reads what [`Self::save`] returned. All timers start at `now`.
+    /// Decodes a table that [`Self::save`] encoded. All timers start at `now`.
     ///
     /// # Errors
-    /// When the bytes are something else.
+    /// When the bytes are not a valid encoded table.
     pub fn restore(saved: &[u8], now: Moment) -> io::Result<Self> {
         if saved.is_empty() {
             return Ok(Self::default());

@@ -1,4 +1,4 @@
-//! Scripts for the rules of a queue, and properties that hold for any history.
+//! Tests the rules of a queue with fixed scenarios, and checks properties that must hold for any sequence of events.
 
 use aklight_common::PartitionId;
 use aklight_common::queue::{Counts, IN_HAND_MAX, QueueName, Receipt, Settings};
@@ -68,7 +68,7 @@ impl World {
         self.table.get("jobs").expect("the queue")
     }
 
-    /// Lets time pass, and writes what a leader would write.
+    /// Advances the time, and writes the facts that a leader would then write (`Queue::chores`).
     fn pass(&mut self, ms: u64) {
         self.ms += ms;
         self.table.advance(self.now());
@@ -266,7 +266,8 @@ fn new_messages_are_taken_in_their_batch_unless_older_ones_wait() {
     assert_eq!(Arrivals::new(&world.table, &jobs(), &body, 9).pick(9), [Ids(2, 1), Ids(5, 1)]);
 }
 
-/// Plays a random history. The numbers choose what happens, and to which of the receipts that were given so far.
+/// Runs a random sequence of steps. The first number of a step selects the action. The second selects its arguments,
+/// such as one of the receipts that were issued so far.
 fn play(steps: &[(u8, u8)], repeats: bool) -> World {
     let (mut world, mut given) = (World::default(), vec![Receipt::new(0, 1)]);
     for &(what, n) in steps {

@@ -176,7 +176,7 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     owes_sync: AtomicBool,
-    /// Whether a `take` was written since the last sync. It is noted only for the deliberate bug `early_take`.
+    /// Whether a queue's `take` record was written since the last sync. Set only for the deliberate bug `early_take`.
     has_take: AtomicBool,
 }
 

@@ -24,14 +24,14 @@ pub struct Gates {
     inner: Arc<Mutex<BTreeMap<u64, Gate>>>,
 }
 
-/// The doors of a broker.
+/// The protocol servers (doors) of a broker, one for each client protocol.
 #[derive(Clone)]
 pub struct Doors {
-    /// The door of the line protocol.
+    /// The server for clients of the line protocol.
     pub line: Arc<LineDoor>,
-    /// The door for Kafka clients.
+    /// The server for Kafka clients.
     pub kafka: Arc<KafkaDoor>,
-    /// The door for MQTT clients.
+    /// The server for MQTT clients.
     pub mqtt: Arc<MqttDoor>,
 }
 

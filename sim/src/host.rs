@@ -51,7 +51,7 @@ pub const PARTITIONS: u32 = 2;
 fn log_options(site: &Site) -> LogOptions {
     LogOptions {
         fsync: site.fsync,
-        // Retention deletes whole segments. If it keeps records briefly, a segment must fill within about a second.
+        // Retention deletes only whole segments. So with a short retention, a segment must fill within about a second.
         segment_bytes: if site.keep_us < KEEP_US { 8 << 10 } else { 32 << 10 },
         preallocate_bytes: 8 << 10,
         tail_cache_bytes: 16 << 10,
@@ -68,8 +68,8 @@ const LIMITS: Limits =
 /// never delete a record, even if its clock is wrong.
 pub const KEEP_US: u64 = 24 * 3600 * 1_000_000;
 
-/// How long brokers keep records in a run with queues, in microseconds. Retention then reaches unfinished messages, and
-/// a broker that was away for a few seconds needs a snapshot.
+/// How long brokers keep records in a run with queues, in microseconds. The time is so short that retention deletes the
+/// records of unfinished messages, and that a broker needs a snapshot after a few seconds of downtime.
 pub const KEEP_BRIEFLY_US: u64 = 1_000_000;
 
 /// How long a broker that failed to start waits before the next attempt, in microseconds.

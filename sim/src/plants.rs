@@ -11,20 +11,21 @@ use aklight_oracle::Rule;
 use aklight_store::transport::Kind;
 use bytes::Bytes;
 
-/// The beginning of the producer id with which a broker moves messages (`store/src/writer.rs`). A digit follows.
+/// The prefix of the producer id that a broker uses to move messages between queues (`store/src/writer.rs`). A digit
+/// follows the prefix.
 const MOVER: &[u8] = b"$queue.";
 
 /// The beginning of the state records `take` and `take_new` (`queue/src/fact.rs`).
 const TAKE: &[u8] = b"{\"take";
 
-/// Whether these bytes of a log hold a `take`.
+/// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
 #[must_use]
 pub fn has_take(bytes: &[u8]) -> bool {
     bytes.windows(TAKE.len()).any(|window| window == TAKE)
 }
 
-/// Returns a batch for the leader of a partition in which moved messages have another producer. The letter `mark`
-/// replaces a digit of the producer's id. The batch begins with its checksum (`store/src/partition/passing.rs`).
+/// Returns a copy of a forwarded batch in which messages that move between queues have a different producer id. The
+/// letter `mark` replaces a digit of the id. The batch begins with its checksum (`store/src/partition/passing.rs`).
 #[must_use]
 pub fn with_other_mover(batch: &Bytes, mark: u8) -> Bytes {
     let mut bytes = batch.to_vec();
@@ -60,17 +61,17 @@ pub struct Plants {
     pub old_ends: bool,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
     pub hasty_retention: bool,
-    /// The disk postpones the sync of a write that holds a `take`, as with [`Self::early_sync`]. So a message leaves
-    /// the broker before its `take` is durable.
+    /// The disk postpones the sync of a write that holds a queue's `take` record, as with [`Self::early_sync`]. So a
+    /// worker gets a message before the record of this delivery is durable.
     pub early_take: bool,
     /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
     /// timeouts of the previous leader end at once instead of starting again.
     pub stale_timeouts: bool,
-    /// The network gives the dead letters that one broker passes to another a different producer each time. So their
-    /// sequences do not show that a move is repeated.
+    /// The network changes the producer id of dead letters each time that one broker forwards them to another. So the
+    /// receiver cannot recognize a repeated move by its sequence numbers.
     pub unnumbered_moves: bool,
-    /// A partition's log drops all entries that its checkpoint covers when it is opened. Unlike retention, it does not
-    /// carry the unfinished messages forward first.
+    /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
+    /// first copy the unfinished messages of queues to the end of the log.
     pub uncarried_messages: bool,
 }
 

@@ -48,8 +48,8 @@ const LOOK_US: u64 = 50_000;
 /// deliberate bug that restores an old backup.
 const BACKUP_US: u64 = 3_000_000;
 
-/// How far the monotonic clock of a new leader leaps, in microseconds, if the run includes that deliberate bug. It is
-/// more than any visibility timeout of a simulated worker.
+/// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the deliberate bug
+/// `stale_timeouts`. The jump is longer than any visibility timeout of a simulated worker.
 const LEAP_US: u64 = 10_000_000;
 
 /// The options with which a seed is run.
@@ -164,7 +164,8 @@ impl World {
         if self.has_queues && !self.start_queues(&stage, &progress)? {
             return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
         }
-        // The format level cannot rise while a broker is missing, and a fault may add a broker that never starts.
+        // Kafka and MQTT clients need a higher format level of the cluster. It is raised before the faults begin,
+        // because that needs every broker, and a fault may add a broker that never starts.
         while self.has_doors && self.ask(async |access| access.allow_states().await)?.is_none() {
             if self.now_us() > FORM_US_MAX {
                 return Ok(self.report(vec!["the format level did not rise in time".to_owned()]));
@@ -273,7 +274,8 @@ impl World {
 
     fn start_clients(&self, stage: &watch::Sender<Stage>, progress: &Arc<Progress>) {
         let kit = |name: String| self.kit(&name, stage, progress);
-        // A run with queues or doors needs other clients only to put records between its own. More would slow it.
+        // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
+        // log. One of each kind is enough, and more would slow the run down.
         let (producers, consumers, readers) =
             if self.has_queues || self.has_doors { (1, 1, 1) } else { (4, 4, 2) };
         if self.has_doors {

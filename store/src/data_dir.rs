@@ -39,8 +39,8 @@ pub fn is_ours(name: &str) -> bool {
     begins || matches!(name, "lock" | "lost+found")
 }
 
-/// Returns whether the folder belongs to a broker that shares its cluster with others. A folder that cannot be read
-/// does not.
+/// Returns whether the folder belongs to a broker whose cluster has other brokers. Returns false if the folder cannot
+/// be read.
 #[must_use]
 pub fn has_others(disk: &dyn Disk, dir: &Path) -> bool {
     let bytes = read(disk, &dir.join(IDENTITY)).unwrap_or_default();

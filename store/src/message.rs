@@ -47,13 +47,13 @@ pub(crate) fn put_rest_of_body(out: &mut BytesMut, body: &Body) {
     put_bytes(out, &body.bytes);
 }
 
-/// Reads what [`put_body`] wrote.
+/// Decodes a body that [`put_body`] has written.
 pub(crate) fn get_body(message: &mut Bytes) -> io::Result<Body> {
     let records = get_u32(message)?;
     get_rest_of_body(message, records)
 }
 
-/// Reads what [`put_rest_of_body`] wrote.
+/// Decodes a body that [`put_rest_of_body`] has written.
 pub(crate) fn get_rest_of_body(message: &mut Bytes, records: u32) -> io::Result<Body> {
     let (first_time_us, last_time_us) = (get_u64(message)?, get_u64(message)?);
     Ok(Body { records, first_time_us, last_time_us, bytes: get_bytes(message)? })

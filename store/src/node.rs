@@ -78,7 +78,7 @@ pub struct Environment {
     pub open_log: OpenLog,
     /// The transport of messages to other brokers.
     pub transport: Arc<dyn PeerTransport>,
-    /// The gate that admits clients. The node tells it the accounts, and writes its audit log.
+    /// The gate that admits clients. The node gives the gate the accounts, and stores the gate's audit log.
     pub gate: Arc<Gate>,
 }
 

@@ -276,7 +276,7 @@ async fn clear_of_messages(partition: &Partition, below: Offset) -> std::io::Res
     if is_clear() {
         return Ok(true);
     }
-    // If the log holds little else, writing the messages again would free no space, and would never end.
+    // If the log holds little besides unfinished messages, copying them would free no space and would never end.
     if partition.log.bounds().bytes < partition.desk.table().bytes() / 4 * 5 {
         return Ok(false);
     }

@@ -34,7 +34,7 @@ pub struct Store {
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
-    /// The places for workers that wait for messages at another broker.
+    /// Limits the number of workers that wait for messages at another broker.
     pub(crate) far_waits: Semaphore,
     pub(crate) watches: Arc<Watches>,
     /// The tokens of this broker's connections that may hold a saved state.

@@ -188,8 +188,8 @@ impl Writer {
         self.add_in(self.store.partitions.partitioner.route_topic(record.topic), record)
     }
 
-    /// Adds a message for a queue. This broker's copy decides whether the queue is full, so a queue can exceed its limit
-    /// by the records that are on their way.
+    /// Adds a message for a queue. This broker's copy decides whether the queue is full, so a queue can exceed its
+    /// limit by the messages that this broker has not applied yet.
     #[inline(never)]
     fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         let mut queue = match self.queue.take() {
@@ -214,8 +214,8 @@ impl Writer {
         added
     }
 
-    /// Adds a message that a redrive moves, even if its new queue is full. Two full queues that wait for each other's
-    /// room would otherwise never move a message. The old queue frees as much as the new one takes.
+    /// Adds a message that a redrive moves, even if its new queue is full. Otherwise two full queues that move messages
+    /// to each other would wait forever. The old queue frees as much space as the new queue takes.
     pub(crate) fn add_beyond_limit(
         &mut self,
         to: &QueueName,
@@ -350,7 +350,7 @@ pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
         let denial = Denial::Forbidden(format!("only brokers write to {topic}"));
         return Err(caller.refuse(&action, denial).into());
     }
-    // A worker reports its state below the name of its queue.
+    // A worker reports its state in a topic that contains its queue's name. The right to work on that queue suffices.
     let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
     caller.check(&action, &action, |rights| {
         rights.may_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| rights.may_work(queue))

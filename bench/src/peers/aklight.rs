@@ -59,7 +59,7 @@ pub struct Aklight {
     pub program: PathBuf,
     /// Additional command-line flags for the brokers.
     pub flags: Vec<String>,
-    /// Whether clients must log in, and brokers speak TLS to each other.
+    /// Whether clients must log in, and brokers use TLS between each other.
     pub is_closed: bool,
 }
 

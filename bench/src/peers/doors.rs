@@ -1,6 +1,7 @@
-//! AKLight's doors for MQTT and Kafka. The MQTT client is the one that measures Mosquitto with QoS 1.
+//! Measures AKLight through its MQTT and Kafka listeners, which are called doors. The MQTT client is the same client
+//! that measures Mosquitto with QoS 1.
 //!
-//! The broker is open and has one partition, so that records arrive in the order in which they were sent.
+//! The broker requires no login. It has one partition, so that records arrive in the order in which they were sent.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use super::{Feed, Member, Publisher, Setup, Share, Wanted, Way, kafka};
 use crate::load::Load;
 use crate::wire::Wire;
 
-/// The protocol of a door.
+/// The protocol with which clients connect to the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// MQTT 3.1.1 with QoS 1.
@@ -22,7 +23,7 @@ pub enum Protocol {
     Kafka,
 }
 
-/// One broker, used through a door.
+/// A single AKLight broker that clients use through its MQTT or Kafka listener.
 pub struct Door {
     broker: Aklight,
     protocol: Protocol,

@@ -1,7 +1,8 @@
 //! A client for Kafka's protocol (<https://kafka.apache.org/protocol>), for partition 0 of each topic.
 //!
-//! The load goes to a thousand topics in turn, and a Kafka batch holds one topic. So each record is a request of its
-//! own, which is the worst case of this protocol. `.ci/doors --full` measures a real client with large batches.
+//! Records go to a thousand topics in turn, and a Kafka batch holds records of only one topic. So each record is sent
+//! in a request of its own, which is the worst case for this protocol. `.ci/doors --full` measures a real client with
+//! large batches.
 
 use std::sync::Arc;
 
@@ -11,19 +12,20 @@ use super::{Feed, Found, Publisher, Share, Taken, Wanted};
 use crate::load::Load;
 use crate::wire::Wire;
 
-/// The requests, each as its key and version.
+/// The request types. Each constant holds the API key and the API version, as they appear in a request header.
 const PRODUCE: [u8; 4] = [0, 0, 0, 3];
 const FETCH: [u8; 4] = [0, 1, 0, 4];
 const API_VERSIONS: [u8; 4] = [0, 18, 0, 0];
 
-/// The size of the records in one response, in bytes. A connection keeps at most 128 KiB of an incomplete answer.
+/// The maximum size of the records in one fetch response, in bytes. It is below the 128 KiB that a connection of the
+/// bench can buffer of an incomplete answer.
 const FETCH_BYTES: i32 = 96 << 10;
 
-/// The size of a batch before its records, and the position of the first byte that its checksum covers.
+/// `HEAD_BYTES` is the size of a record batch's header. The batch's checksum covers the bytes from `CHECKED_FROM` on.
 const HEAD_BYTES: usize = 61;
 const CHECKED_FROM: usize = 21;
 
-/// Appends the bytes that `body` writes, after their length.
+/// Appends a four-byte length, followed by the bytes that `body` writes.
 fn sized(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
@@ -41,7 +43,7 @@ fn request(out: &mut Vec<u8>, kind: [u8; 4], body: impl FnOnce(&mut Vec<u8>)) {
     });
 }
 
-/// Appends a list of one topic, with a list of partition 0.
+/// Appends a topic list that contains only `topic`. The topic's partition list contains only partition 0.
 fn put_partition(out: &mut Vec<u8>, topic: &[u8]) {
     out.extend_from_slice(&[0, 0, 0, 1, 0, topic.len() as u8]);
     out.extend_from_slice(topic);
@@ -58,7 +60,7 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
     out.push(rest as u8);
 }
 
-/// Reads such a length. The length -1 is read as 0.
+/// Reads a length that is a varint in zigzag encoding. The length -1 (null) is read as 0.
 fn take_length(bytes: &mut &[u8]) -> Option<usize> {
     let digits = bytes.split_off(..=bytes.iter().position(|byte| *byte < 128)?)?;
     Some(digits.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 127)) / 2)
@@ -73,7 +75,8 @@ fn response(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(..4 + number(bytes, 0, 4)?)
 }
 
-/// Returns the part of a response after the error code of its only partition. Its topics begin at `topics_at`.
+/// Checks the error code of a response's only partition, and returns the bytes after that code. `topics_at` is the
+/// position of the topic list in the response.
 fn of_partition(response: &[u8], topics_at: usize) -> anyhow::Result<&[u8]> {
     let at = topics_at + 6 + number(response, topics_at + 4, 2).context("a short response")? + 8;
     let code = number(response, at, 2).context("a short response")?;
@@ -84,7 +87,7 @@ fn of_partition(response: &[u8], topics_at: usize) -> anyhow::Result<&[u8]> {
 /// Waits until the server answers.
 ///
 /// # Errors
-/// When it does not.
+/// When the server does not answer.
 pub fn greet(wire: &mut Wire) -> anyhow::Result<()> {
     let mut out = Vec::new();
     request(&mut out, API_VERSIONS, |_| {});
@@ -116,20 +119,21 @@ impl Publisher for Producer {
     fn publish(&mut self, out: &mut Vec<u8>) {
         let n = self.share.first + self.sent * self.share.step;
         self.sent += 1;
-        // No attributes, no differences of time and offset, a null key, the value, no headers.
+        // The record has no attributes, a timestamp delta and an offset delta of 0, a null key, a value and no headers.
         self.record.splice(.., [0, 0, 0, 1]);
         put_length(&mut self.record, self.load.payload_bytes());
         self.load.payload(n, &mut self.record);
         self.record.push(0);
         request(out, PRODUCE, |out| {
-            // No transaction, acks=all, no timeout.
+            // The request has no transactional id, `acks=all` and a timeout of 0.
             out.extend_from_slice(&[255, 255, 255, 255, 0, 0, 0, 0]);
             put_partition(out, self.load.topic(self.load.topic_of(n)));
             sized(out, |out| {
                 let at = out.len();
                 out.extend_from_slice(&[0; 8]);
                 sized(out, |out| {
-                    // The magic number, zeros for the checksum and the times, no producer, one record.
+                    // The batch header: leader epoch 0, magic number 2, zeros from the checksum to the timestamps,
+                    // no producer id, and a record count of 1.
                     out.extend(
                         [0, 0, 0, 0, 2]
                             .into_iter()
@@ -160,7 +164,7 @@ impl Publisher for Producer {
     }
 }
 
-/// Reads all topics of the load as one, through AKLight's pattern.
+/// Reads the records of all topics by fetching `metrics._all_`, a topic name that AKLight treats as a wildcard pattern.
 pub struct Consumer {
     is_live: bool,
     offset: usize,
@@ -168,7 +172,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Creates a consumer that begins at offset 0, or returns `None` if it cannot read these records.
+    /// Creates a consumer that begins at offset 0. Returns `None` if `wanted` selects only some of the topics.
     pub fn new(wanted: Wanted) -> Option<Self> {
         let is_live = wanted == Wanted::Live;
         (is_live || wanted == Wanted::All).then_some(Self { is_live, offset: 0, is_over: false })
@@ -220,7 +224,7 @@ impl Feed for Consumer {
         sink: &mut dyn FnMut(Found<'_>),
     ) -> anyhow::Result<usize> {
         let Some(response) = response(bytes) else { return Ok(0) };
-        // Two offsets, no aborted transactions, and the length of the batches.
+        // The 24 skipped bytes hold two offsets, an empty list of aborted transactions, and the batches' length.
         let mut batches = of_partition(response, 12)?.get(24..).context("a short response")?;
         self.is_over = batches.is_empty() && !self.is_live;
         while !batches.is_empty() {

@@ -1,11 +1,11 @@
 //! The driver for RabbitMQ 3.10, which is measured as a work queue only: a quorum queue on one node.
 //!
-//! The sender uses publisher confirms, which a quorum queue gives after a sync. The server pushes messages to the
-//! worker, up to one batch ahead. One `basic.ack` finishes a batch. AMQP has no answer to it, so the worker cannot
-//! wait for it.
+//! The sender uses publisher confirms, which a quorum queue sends after a sync. The server pushes messages to the
+//! worker, up to one batch ahead. One `basic.ack` finishes a batch. AMQP defines no reply to `basic.ack`, so the worker
+//! cannot wait until the server has processed it.
 //!
-//! RabbitMQ needs Erlang's port mapper, `epmd`. Erlang would start it as a daemon that outlives the bench. So the bench
-//! forbids that, and starts an `epmd` of its own on a reserved port.
+//! RabbitMQ needs Erlang's port mapper, `epmd`. By default, Erlang starts `epmd` as a daemon that would outlive the
+//! bench. The bench disables this automatic start, and runs its own `epmd` on a reserved port.
 
 mod amqp;
 
@@ -25,11 +25,11 @@ use crate::programs::on_path;
 use crate::wire::Wire;
 use amqp::{Frame, Method, frame, long, method, ok, short};
 
-/// The start script in Linux packages. The script in their `PATH` changes to the user and folders of the system's
-/// server.
+/// The start script that Linux packages install. The script of the same name in `PATH` is not suitable, because it
+/// switches to the user and the folders of the system-wide RabbitMQ service.
 const PACKAGED: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
-/// The maximum size of a frame, which is the one that RabbitMQ proposes.
+/// The maximum size of a frame. It equals the size that RabbitMQ proposes.
 const FRAME_BYTES_MAX: u32 = 128 << 10;
 
 /// An unused field of 16 bits, with which several methods begin.
@@ -76,7 +76,7 @@ impl Way for RabbitMq {
         command.env("RABBITMQ_DIST_PORT", peers.port().to_string());
         command.env("ERL_EPMD_PORT", service.port().to_string());
         command.env("ERL_AFLAGS", "-start_epmd false");
-        // The script then replaces itself with the server, so that the bench measures and ends the right process.
+        // With this variable, the script `exec`s the server, so that the bench measures and ends the right process.
         command.env("RUNNING_UNDER_SYSTEMD", "true");
         Ok(command)
     }
@@ -98,7 +98,7 @@ impl Way for RabbitMq {
             &[&long(b""), &short("PLAIN"), &login, &short("en_US")],
         );
         exchange(wire, &request, amqp::TUNE)?;
-        // One channel, and no heartbeats.
+        // The client asks for at most one channel, and disables heartbeats.
         method(&mut wire.out, amqp::TUNE_OK, &[&[0, 1], &FRAME_BYTES_MAX.to_be_bytes(), &[0, 0]]);
         call(wire, amqp::OPEN, &[&short("/"), &short(""), &[0]])?;
         call(wire, amqp::CHANNEL_OPEN, &[&short("")])
@@ -190,7 +190,8 @@ impl Publisher for Confirmed {
             let Frame::Method(amqp::ACK, arguments) = found else {
                 bail!("not a confirmation: {found:?}");
             };
-            // Tags count the messages from 1. The flag after the tag confirms all earlier messages too.
+            // Delivery tags number the messages from 1. If the flag after the tag is set, all earlier messages are
+            // confirmed too.
             let (tag, flag) = amqp::tag(arguments)?;
             let is_next = tag == self.confirmed + 1 || (flag == [1] && tag > self.confirmed);
             ensure!(is_next, "message {tag} was confirmed after message {}", self.confirmed);
@@ -216,7 +217,7 @@ impl Worker for Consumer {
         call(wire, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH)?.to_be_bytes(), &[0]])
     }
 
-    // Only the first request is sent. After it, the server pushes a message for each one that is finished.
+    // Only the first request is sent. From then on, the server pushes a new message for each finished message.
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         if self.requested == 0 {
             method(

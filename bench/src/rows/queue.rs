@@ -9,7 +9,7 @@ use crate::work::{MESSAGE_CPU, queue, sqs, sse};
 /// The names of the systems that have a work queue.
 const QUEUES: &[&str] = &[OWN, STREAMS, JETSTREAM, "rabbitmq quorum"];
 
-/// The processor time is that of all three brokers together.
+/// The goals for a cluster. They apply to the total processor time of all three brokers.
 const CLUSTER: &[Goal] = &[
     goal(OWN, "CPU to send", Target::Figure(5.0)),
     goal(OWN, "CPU to finish", Target::Figure(5.0)),
@@ -20,7 +20,7 @@ const MEMORY: &[Goal] = &[
     goal(OWN, "more in hand", Target::Figure(64.0)),
 ];
 
-/// The goal for memory is 128 MiB.
+/// The goals for server-sent events. The goal for memory is 128 MiB, which is 134.2 MB.
 const SSE: &[Goal] =
     &[goal(OWN, "memory", Target::Figure(134.2)), goal(OWN, "CPU an event", Target::Figure(25.0))];
 

@@ -1,7 +1,8 @@
-//! Measures work queues: sending, receiving and finishing, the time of a single message, and memory.
+//! Measures work queues: the rate of sending, the rate of receiving and finishing (acknowledging), the latency of a
+//! single message, and memory use.
 //!
 //! The sender writes a batch and waits for all its acknowledgements. Sending ends at a time limit, so a slow system
-//! gets fewer messages. The worker connects afterwards, so that the two costs are measured apart.
+//! gets fewer messages. The worker connects afterwards, so that sending and receiving are measured separately.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use crate::server::Fleet;
 use crate::usage::own_cpu_seconds;
 use crate::working::Working;
 
-/// The maximum number of messages of one of AKLight's queues that workers can hold.
+/// The maximum number of messages of an AKLight queue that can be received by workers but not yet finished.
 pub const IN_HAND_MAX: u64 = 100_000;
 
-/// The maximum number of waiting messages that each have a group. A partition of AKLight accepts about twice as many.
+/// The maximum number of waiting messages if each belongs to a different message group. A partition of AKLight accepts
+/// about twice as many.
 const GROUPS_MAX: u64 = 500_000;
 
 /// The pause before a single message is sent. It lets the worker's request reach the server first, and is not measured.
@@ -73,7 +75,8 @@ impl<'a> Site<'a> {
         self.measured(|| worker.drain(messages).map(|()| messages))
     }
 
-    /// Runs `work`, which returns a number of messages. Returns their rate, their processor time, and the other costs.
+    /// Runs `work`, which returns how many messages it handled. Returns the message rate, the processor time per
+    /// message, and the server's peak memory.
     fn measured(&self, work: impl FnOnce() -> anyhow::Result<u64>) -> anyhow::Result<Vec<Measure>> {
         let (before, own_before, begin_ns) = (self.fleet.cpu(), own_cpu_seconds(), now_ns());
         let records = work()?;
@@ -135,7 +138,7 @@ fn cluster(stage: &Stage<'_>, after_leader: usize) -> anyhow::Result<Vec<Measure
     site.address = site.fleet.address((leader + after_leader) % BROKERS);
     let (messages, sending) = site.fill(stage)?;
     let finishing = site.drain(messages)?;
-    // Only the rate and the processor time of each half are kept, under names of their own.
+    // Of both sending and finishing, only the rate and the processor time are kept. Each figure gets a distinct name.
     let sending = sending.into_iter().zip(["sent", "CPU to send"]);
     let finishing = finishing.into_iter().zip(["finished", "CPU to finish"]);
     Ok(sending.chain(finishing).map(|(figure, name)| Measure { name, ..figure }).collect())
@@ -143,8 +146,8 @@ fn cluster(stage: &Stage<'_>, after_leader: usize) -> anyhow::Result<Vec<Measure
 
 /// Measures the time from sending one message until it is finished.
 ///
-/// A worker that already waits lets AKLight and Redis store the message and its delivery with one sync. The time with a
-/// worker that asks only after the acknowledgement is measured too.
+/// If a worker is already waiting, AKLight and Redis can store the message and its delivery with one sync. So the time
+/// is measured twice: with a waiting worker, and with a worker that asks only after the message is acknowledged.
 ///
 /// # Errors
 /// When the measured system fails.
@@ -182,7 +185,7 @@ fn cycles(
     Ok(took)
 }
 
-/// Measures AKLight's memory for messages without groups.
+/// Measures AKLight's memory use for queued messages that belong to no message group.
 ///
 /// # Errors
 /// When the broker fails.
@@ -190,7 +193,7 @@ pub fn memory(stage: &mut Stage<'_>) -> anyhow::Result<Vec<Measure>> {
     growth(stage, stage.sizes.waiting_messages, false)
 }
 
-/// Measures AKLight's memory for messages that each have a group of their own.
+/// Measures AKLight's memory use for queued messages that each belong to a different message group.
 ///
 /// # Errors
 /// When the broker fails.

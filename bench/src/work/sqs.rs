@@ -1,8 +1,8 @@
 //! Measures AKLight's SQS protocol with ten messages in each request.
 //!
 //! All messages are sent, then all are received, and then all are deleted, so that each action has its own figure. Each
-//! connection is kept alive and has one request in flight, as in the SDKs. "Requests a core" is the number of requests
-//! for which the broker needs one second of processor time.
+//! connection is kept alive and has one request in flight, as in the AWS SDKs. The figure "requests a core" is the
+//! number of requests that the broker answers in one second of processor time.
 
 use std::net::SocketAddr;
 
@@ -23,10 +23,10 @@ use crate::wire::{Wire, wait};
 /// The number of messages in a request, which is the most that SQS allows.
 const MESSAGES: usize = 10;
 
-/// The number of connections. Each waits for a sync, so it takes this many to keep a core busy.
+/// The number of connections. Each request waits for a disk sync, so this many are needed to keep a core busy.
 const CONNECTIONS: usize = 32;
 
-/// The headers that the SDKs add to every request. An open broker does not check the signature.
+/// The headers that the AWS SDKs add to every request. A broker that requires no login does not check the signature.
 const HEADERS: &str = "Content-Type: application/x-amz-json-1.0\r\nx-amzn-query-mode: true\r\n\
     X-Amz-Date: 20260101T000000Z\r\nAuthorization: AWS4-HMAC-SHA256 \
     Credential=any/20260101/us-east-1/sqs/aws4_request, \

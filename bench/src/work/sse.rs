@@ -1,10 +1,10 @@
 //! Measures many clients of AKLight's server-sent events. Each receives an event of 1 KB every second.
 //!
-//! They are measured twice: alone, and beside a client that does not read. At this rate, the buffers of that client's
-//! socket would last for an hour. So it asks for a backlog of older records too, which fills them at once.
-//! Afterwards it reads again, and must receive every record.
+//! The clients are measured twice: alone, and together with a stalled client, which does not read. At this rate, the
+//! stalled client's socket buffers would take an hour to fill. So that client also requests a backlog of older records,
+//! which fills the buffers at once. Afterwards the stalled client resumes reading, and must receive every record.
 //!
-//! An event's lateness is the time from sending its record until a client has read it. One thread reads for all
+//! An event's lateness is the time from sending its record until a client has read the event. One thread reads for all
 //! clients.
 
 use std::io::{Read, Write};
@@ -28,7 +28,8 @@ use crate::peers::{BATCH, Share};
 /// The size of an event's payload.
 const EVENT_BYTES: usize = 1_000;
 
-/// The number of older records for the client that does not read. Linux buffers about 4 MiB for a socket by default.
+/// The number of older records that the client that does not read requests. They must fill its socket buffers, which
+/// hold about 4 MiB by default on Linux.
 const BACKLOG: u64 = 6_000;
 
 /// How long the bench waits for events that are due.
@@ -37,7 +38,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// How long the bench waits for events before it checks whether a record is to be sent, in milliseconds.
 const TICK_MS: u8 = 5;
 
-/// The maximum numbers of bytes of one read, and of clients that are read between two such checks.
+/// `READ_BYTES` is the maximum size of one read. `READY_MAX` is the maximum number of clients that are read before the
+/// bench checks again whether a record is to be sent.
 const READ_BYTES: usize = 16 << 10;
 const READY_MAX: usize = 256;
 
@@ -46,7 +48,7 @@ struct Client {
     socket: TcpStream,
     events: Events,
     records: u64,
-    // The sum of the serial numbers of these records.
+    // The sum of the serial numbers of the received records.
     sum: u64,
 }
 
@@ -54,7 +56,7 @@ impl Client {
     fn connect(server: SocketAddr, pattern: &str, buffer: &mut [u8]) -> anyhow::Result<Self> {
         let mut socket = TcpStream::connect(server)?;
         socket.set_read_timeout(Some(PATIENCE))?;
-        // A closed connection then frees its port at once. Otherwise three rounds would use up the machine's ports.
+        // With a linger time of 0, closing frees the port at once. Otherwise three rounds would use up all ports.
         setsockopt(&socket, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
         let request =
             format!("GET /messages/messages/topic/{pattern} HTTP/1.1\r\nHost: {server}\r\n\r\n");
@@ -129,7 +131,7 @@ impl Audience {
             for event in &ready[..count] {
                 clients[usize::try_from(event.data())?].read(buffer, &mut |number| {
                     let sent = number.checked_sub(first).and_then(|at| sent_ns.get(at as usize));
-                    // A record from another run is not counted here. The check of the sums finds it.
+                    // A record that this call did not send is not counted here. `check` detects such a record.
                     if let Some(sent) = sent {
                         late.saturating_record(now_ns() - sent);
                     }

@@ -1,4 +1,4 @@
-//! The settings of the doors for Kafka and MQTT. Both are closed unless they are given an address.
+//! The settings of the Kafka and MQTT servers (doors). Each server is disabled unless it is given an address.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 

@@ -1,7 +1,7 @@
 //! The settings that decide who may connect to a broker, and how: the secret, logins and TLS.
 //!
-//! This module only checks the settings against each other. What they mean for a start depends on the files that
-//! exist, and is decided in `crate::opening`.
+//! This module only checks the settings against each other. Their effect at startup depends on which files exist,
+//! and is decided in `crate::opening`.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;

@@ -1,11 +1,11 @@
-//! The network interfaces of the broker. Each module serves one protocol and is independent of the others.
+//! The network interfaces of the broker, called doors. Each module serves one protocol, independently of the others.
 //!
 //! Each module has two entry points. `serve` accepts TCP connections. `converse` serves one connection over any reader
 //! and writer, so that a test or the simulation can use it without a socket.
 //!
-//! Three modules are not protocols. `framed` holds what Kafka and MQTT share: their ports, and the input and output of
-//! a connection. `shared` encodes new records once for all subscribers of a protocol. `unread` limits the memory of the
-//! answers that workers have not read.
+//! Three modules are not protocols. `framed` holds the code that Kafka and MQTT share: their ports, and the input and
+//! output of a connection. `shared` encodes new records once for all subscribers of a protocol. `unread` limits the
+//! memory of the answers that workers have not read.
 
 pub mod framed;
 pub mod http;

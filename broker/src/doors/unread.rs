@@ -3,8 +3,8 @@
 //! An answer has up to 4 MiB of messages, and stays in memory until its client has read it. A protocol has thousands of
 //! connections, so its answers share a budget.
 //!
-//! - A request that is expected to get a long answer waits for room before it takes a message. So the wait costs no
-//!   attempt. Meanwhile, connections that have not read for [`STALL_MAX`] are closed.
+//! - A request that is expected to get a long answer waits for memory before it takes a message. So the wait does not
+//!   use up a delivery attempt. Meanwhile, connections that have not read for [`STALL_MAX`] are closed.
 //! - Other requests reserve nothing, because thousands of them may wait for a message. Their answers count too, and
 //!   may exceed [`ROOM_BYTES`]. Beyond [`BYTES_MAX`], the connections that have stalled longest are closed at once.
 //!
@@ -44,14 +44,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Unread {
     answers: Mutex<Answers>,
-    /// Held by the first of the requests that wait for room, so that they get it in their order.
+    /// The lock held by the first request that waits for memory, so that requests get memory in order of arrival.
     turn: tokio::sync::Mutex<()>,
     freed: Notify,
 }
 
 #[derive(Default)]
 struct Answers {
-    /// The length of each answer and the place of its connection, by a serial number.
+    /// The length of each answer and the slot of its connection, by a serial number.
     all: BTreeMap<u64, (usize, Arc<Place>)>,
     added: u64,
     bytes: usize,
@@ -114,8 +114,8 @@ impl Unread {
 }
 
 impl Answers {
-    /// Closes connections that have read nothing for `patience`, until at most `bytes` are left. Returns whether that
-    /// was reached.
+    /// Closes connections that have read nothing for `patience`, until the unread answers take at most `bytes`. Returns
+    /// whether that target was reached.
     fn shrink_to(&mut self, bytes: usize, patience: Duration) -> bool {
         while self.bytes > bytes {
             let stalls = self.all.iter();

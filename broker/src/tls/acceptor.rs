@@ -1,10 +1,10 @@
-//! Tells TLS from plain text on one port, and performs the handshake.
+//! Detects whether a connection uses TLS or plain text, and performs the handshake. Both kinds share one port.
 //!
-//! A TLS connection begins with the byte 22, with which no command of the line protocol and no request of HTTP begins.
-//! The byte is only peeked at, so a door gets a plain connection as the bare socket.
+//! A TLS connection begins with the byte 22. No command of the line protocol and no HTTP request begins with that byte.
+//! The byte is only peeked at, so the protocol's server (door) gets a plain connection as the bare socket.
 //!
-//! A handshake runs in the task of its connection, never in the loop that accepts. It is limited in time and in bytes,
-//! and it ends when the connection loses its place to another one.
+//! A handshake runs in the task of its connection, never in the accept loop. It is limited in time and in bytes, and it
+//! ends when the connection is evicted to make room for another one.
 
 use std::io;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ const HANDSHAKE: u8 = 22;
 const HANDSHAKE_FAILURE: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The maximum number of bytes that a client may send in a handshake. A browser sends about 2 KiB, or twice as much if
-/// it has to repeat its greeting.
+/// it has to repeat its ClientHello.
 const HANDSHAKE_BYTES_MAX: u64 = 8 << 10;
 
 /// The size of the buffer of a connection that carries much data. rustls writes at most this much at once.
@@ -135,9 +135,9 @@ impl Acceptor {
         self.is_required
     }
 
-    /// Waits for the first byte, and performs the handshake if the client asks for one. If the connection loses its
-    /// place or the broker stops before the first byte, the connection counts as plain, so that the door can say why
-    /// it ends.
+    /// Waits for the first byte, and performs the handshake if the client asks for one. If the connection is evicted or
+    /// the broker stops before the first byte, the connection counts as plain text, so that the caller can tell the
+    /// client why the connection ends.
     ///
     /// # Errors
     /// When the client sends nothing within `silence_max`, or the handshake fails. The connection is then closed.

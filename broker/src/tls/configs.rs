@@ -25,7 +25,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, Error, ServerConfig};
 use tokio_util::sync::CancellationToken;
 
-/// The settings for new connections. The keeper replaces them.
+/// The settings for new connections. `Keeper` replaces them when a certificate or a secret changes.
 pub(super) type SharedConfigs = Arc<RwLock<Configs>>;
 
 /// The settings of all ports.

@@ -3,7 +3,7 @@
 //!
 //! The files are polled, because orchestrators replace them through symbolic links, which notifications miss. A new
 //! content counts only when two polls in a row have found it, so a file that is being written is not used. If a file
-//! is broken or missing, the broker warns once and keeps what it has.
+//! is broken or missing, the broker warns once and keeps using the previous content.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@
 //!
 //! - `configs` turns certificates into the settings of rustls.
 //! - `keeper` reads the files at the start and whenever they change, and renews the broker's certificate.
-//! - `acceptor` tells TLS from plain text by the first byte of a connection, and performs the handshake.
+//! - `acceptor` detects TLS by the first byte of a connection, and performs the handshake.
 //! - `peers` does the same between brokers, where both sides present a certificate.
 //!
 //! A connection keeps the settings with which it began, so new certificates interrupt nothing. A broker without a

@@ -1,6 +1,6 @@
 //! Mutual TLS 1.3 between brokers. Each side proves with its certificate that it knows a secret of the cluster.
 //!
-//! Nothing that a stranger sends is parsed, apart from the handshake. A stranger is recorded in the audit log.
+//! A client without the secret (a stranger) is recorded in the audit log. Only its handshake is ever parsed.
 //!
 //! When a secret is removed from the file, all connections between brokers are closed. Those brokers that have a
 //! remaining secret connect again at once.
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::acceptor::{Accepted, HANDSHAKE_MAX, begins_with_tls, handshake, refuse};
 use super::configs::{PeerConfigs, SharedConfigs};
 
-/// What a broker that sends plain text is told. It appears in that broker's errors, also in older releases.
+/// The error text for a broker that sends plain text. That broker shows it in its errors, even in older releases.
 const NO_PLAIN: &str =
     "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
 

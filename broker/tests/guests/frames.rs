@@ -1,4 +1,4 @@
-//! Generated frames: valid ones with random damage. `FRAMES=10000000` sets their number for the decoders.
+//! Fuzz tests with valid frames that are randomly damaged. `FRAMES=10000000` sets their number for the decoder tests.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -135,7 +135,7 @@ fn no_frame_makes_the_broker_panic() {
     let mut site = Site::start(&[]);
     for seed in 0..300 {
         let dice = &mut SmallRng::seed_from_u64(seed);
-        // The first frame that does not decode would end the connection. A fetch or a join could wait for long.
+        // Some frames are left out: an invalid one would end the connection, and a fetch or a join could block.
         let is_quick = |frame: &Vec<u8>| match request::decode(frame) {
             Ok((_, Request::Fetch(fetch))) => fetch.wait_ms < 10,
             Ok((

@@ -185,7 +185,7 @@ fn retained_messages_outlive_retention_and_a_kill() {
     ] {
         writer.publish(flags, topic, payload);
     }
-    // These are too large to be read at once, so the slow client has listed them before retention moves them.
+    // These messages are too large for one read, so retention moves them before the slow client has got them all.
     let large = "x".repeat(150_000);
     (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
     let mut slow =

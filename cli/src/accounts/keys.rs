@@ -1,6 +1,6 @@
 //! `aklight keys`: manages the keys with which programs log in.
 //!
-//! A key's secret is derived and stored nowhere, so `show` can print it at any time.
+//! A key's secret is not stored. It is derived from the cluster's secret, so `show` can print it at any time.
 
 use std::process::ExitCode;
 

@@ -85,7 +85,7 @@ fn right(text: &str) -> Result<String, String> {
 }
 
 impl GrantArgs {
-    /// Returns the fields of a request that these flags set. `limits` are the account's limits so far. They are sent
+    /// Returns the request fields that these flags set. `limits` holds the account's current limits. They are sent
     /// again, because a request replaces all limits.
     fn fields(&self, mut limits: Map<String, Value>) -> Value {
         for (name, limit) in [
@@ -128,7 +128,7 @@ impl CommonArgs {
         self.http.any()
     }
 
-    /// Prints the answer of a broker as JSON, or else `line`.
+    /// Prints the broker's `answer` if the output format is JSON, and `line` otherwise.
     fn print(&self, answer: &Value, line: &str) -> anyhow::Result<()> {
         let mut output = Output::new(&self.output);
         match output.format() {
@@ -137,7 +137,7 @@ impl CommonArgs {
         }
     }
 
-    /// Prints accounts as a table, or else `answer` as JSON.
+    /// Prints the broker's `answer` if the output format is JSON, and a table of `accounts` otherwise.
     fn table(&self, kind: AccountKind, accounts: &[Value], answer: &Value) -> anyhow::Result<()> {
         let header: &[&str] = match kind {
             AccountKind::User => &["NAME", "RIGHTS", "LIMITS", "PASSWORD"],

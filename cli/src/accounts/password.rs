@@ -48,7 +48,7 @@ fn typed(keys: impl BufRead) -> anyhow::Result<String> {
             b'\r' | b'\n' => return String::from_utf8(line).context("the password is not UTF-8"),
             CTRL_C | CTRL_D => break,
             CTRL_U => line.clear(),
-            // A character may have several bytes. All but its first one begin with the bits 10.
+            // A UTF-8 character may have several bytes. Each byte after the first begins with the bits 10.
             BACKSPACE | CTRL_H => while line.pop().is_some_and(|byte| byte >> 6 == 0b10) {},
             byte => line.push(byte),
         }

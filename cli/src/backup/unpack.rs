@@ -170,7 +170,7 @@ fn exchange(dir: &Path, beside: &Path, replaced: &Path, brokers: &[PathBuf]) -> 
     })
 }
 
-/// Moves files back to where they were, the last one first. Returns the number of those that cannot be moved.
+/// Moves files back to where they were, in reverse order. Returns the number of files that could not be moved.
 fn move_back(moved: &[(PathBuf, PathBuf)]) -> usize {
     moved.iter().rev().filter(|(from, to)| fs::rename(to, from).is_err()).count()
 }

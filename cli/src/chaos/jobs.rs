@@ -1,4 +1,4 @@
-//! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients ask questions.
+//! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients run queries.
 //!
 //! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with
 //! the right answer at once. Each job writes to its client's topic. At the end that topic must hold the rows of all of
@@ -28,7 +28,7 @@ use super::{Chaos, FORMING_MAX, Wishes};
 
 const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
 
-/// How long all processes run before the next kill, and how long the killed ones stay away.
+/// How long all processes run before the next kill, and how long a killed process stays down.
 const REST_MS: Range<u64> = 1_000..5_000;
 const AWAY_MS: Range<u64> = 0..3_000;
 
@@ -36,7 +36,7 @@ const AWAY_MS: Range<u64> = 0..3_000;
 /// it.
 const ANSWER_MAX: Duration = Duration::from_secs(180);
 
-/// What the clients and the killer share.
+/// The state that is shared by the clients and by the task that kills processes.
 struct Run<'a> {
     chaos: &'a Chaos,
     dir: &'a Path,
@@ -152,7 +152,7 @@ impl Run<'_> {
         }
     }
 
-    /// Asks until the run ends. Returns the rows that the client's topic must hold.
+    /// Runs queries and jobs until the test ends. Returns the rows that the client's topic must hold.
     async fn client(&self, name: &str, mut rng: SmallRng) -> anyhow::Result<Vec<String>> {
         let (mut published, file) = (Vec::new(), self.dir.join(format!("{name}.toml")));
         for number in (1_u64..).take_while(|_| !self.is_ending.get()) {
@@ -176,7 +176,7 @@ impl Run<'_> {
         Ok(published)
     }
 
-    /// Runs `aklight` with these arguments, and returns its output. The file `NAME.log` keeps it.
+    /// Runs `aklight` with these arguments, and returns its output. The output is also kept in the file `NAME.log`.
     async fn command(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
         let all = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
         let mut process = Process::new(self.dir, name.to_owned(), None, all);

@@ -14,7 +14,7 @@
 //!  all clients of the brokers ──what they observe──► witness ──► oracle ──► violations
 //! ```
 //!
-//! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] knows the answers.
+//! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
 //! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
 //! [`producers`], [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other

@@ -35,7 +35,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Describes a process of `program`, or of this program. Its output will be in `dir`. Does not start it.
+    /// Prepares a process without starting it. If `program` is `None`, it runs this program. Its output goes to `dir`.
     pub fn new(dir: &Path, name: String, program: Option<PathBuf>, args: Vec<String>) -> Self {
         let said = dir.join(format!("{name}.log"));
         Self { name, said, program, args, child: None, is_ending: false }

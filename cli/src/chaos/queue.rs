@@ -1,9 +1,9 @@
 //! The sender and the workers of the run's queue. They report what they see to the oracle, which checks that no message
-//! is lost, is handed out while a worker holds it, or overtakes its group.
+//! is lost, is handed out while a worker holds it, or overtakes an earlier message of its group.
 //!
 //! The sender repeats each message with PRODUCE_ONCE until it is acknowledged. Most messages are finished at once. Now
-//! and then a worker is slow, and may miss its visibility timeout. A poison message is always returned, so it must
-//! become a dead letter, which another worker finishes.
+//! and then a worker is slow, and may miss its visibility timeout. Workers always return a "poison" message to the
+//! queue as failed, so it must become a dead letter, which another worker finishes.
 //!
 //! A message's payload is its number, and its group is a number or empty.
 
@@ -25,10 +25,10 @@ use super::witness::{SETTLE_MAX_S, number};
 /// The number of records that the queue adds in a second, at most: twenty messages, and a few state records for each.
 pub const RECORDS_PER_SECOND_MAX: f64 = 80.0;
 
-/// The number of workers of the queue. One more takes the dead letters.
+/// The number of workers of the queue. An additional worker takes the dead letters.
 const WORKERS: u64 = 3;
 
-/// The number of groups. Half of the messages have none.
+/// The number of message groups. Half of the messages belong to no group.
 const GROUPS: u32 = 8;
 
 /// Every message whose number is a multiple of this is a poison message.
@@ -40,7 +40,7 @@ const HOLD_MS: u32 = 1000;
 /// The maximum number of messages that a worker receives at once.
 const RECEIVE_MAX: u32 = 10;
 
-/// A worker is slow after one answer in this many.
+/// After receiving messages, a worker pauses with a probability of 1 in this number.
 const SLOW_ONCE_IN: u32 = 30;
 
 /// How long a worker waits for a message, and how long a client pauses between two messages or two connections.
@@ -50,8 +50,8 @@ const PAUSE: Duration = Duration::from_millis(PAUSE_MS as u64);
 /// How long a client waits for an answer. A broker takes at most 5 s.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// How long workers wait for the last messages after the repair. The cluster then still settles in time, and the oracle
-/// names the messages that are missing.
+/// How long workers wait for the last messages after all faults are repaired. It is shorter than the time limit for
+/// recovery, so that the run still ends normally and the oracle can name the missing messages.
 const DRAIN_MAX: Duration = Duration::from_secs(SETTLE_MAX_S * 3 / 4);
 
 /// Starts the sender and the workers. They end when the load has ended and every message is finished.
@@ -69,7 +69,7 @@ pub fn start(course: &Course, tasks: &mut JoinSet<()>) {
     }
 }
 
-/// What senders and workers have in common.
+/// The state that both the sender and each worker need.
 struct Client {
     course: Course,
     queue: String,

@@ -1,14 +1,14 @@
-//! The data and the questions of `aklight chaos --jobs`.
+//! The data and the queries of `aklight chaos --jobs`.
 //!
-//! The answers are computed here, without the SQL engine. Each question has a range of sales of its own, and each row
-//! of its answer has a mark. So an answer that was meant for another question is noticed.
+//! The expected answers are computed here, without the SQL engine. Each query reads its own range of sales, and puts a
+//! unique mark into each result row. The test therefore notices an answer that was meant for another query.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rand::Rng;
 
-/// The number of sales. With these, workers need a few tenths of a second for a question, so most kills interrupt one.
+/// The number of sales. A query over this many takes a few tenths of a second, so most kills interrupt a query.
 const SALES: usize = 400_000;
 const STORES: u32 = 10;
 const USERS: u32 = 5_000;

@@ -29,7 +29,7 @@ struct JobFile {
     every: Option<String>,
 }
 
-/// Returns the job that a file describes. Its `ends` are still empty.
+/// Returns the job that a file describes. The field `ends` (the end offsets of the job's input) is still empty.
 pub fn read(path: &Path) -> anyhow::Result<Job> {
     let job = || {
         let text = std::fs::read_to_string(path)?;

@@ -1,7 +1,7 @@
-//! Gives an order for a job, and follows the job's status until it has an answer.
+//! Submits an order for a job (such as run or stop), and follows the job's status until the job has a result.
 //!
-//! A jobs server carries the order out. While no server is present, a child process does ([`Beside`]). Both may work at
-//! the same time, because only one commit of a run counts.
+//! A jobs server carries the order out. If no server is running, a child process ([`Beside`]) does so instead. Both may
+//! safely work at the same time, because only one commit of a run takes effect.
 
 use std::process::Stdio;
 
@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::program::{Beside, ProgramArgs};
 use crate::output::printable;
 
-/// The brokers, and the program that stands in for a server.
+/// A client for jobs. It holds the connections to the brokers, and the program that runs a job if no server does.
 pub struct Jobs<'a> {
     /// The records about jobs.
     pub journal: Journal,
@@ -22,7 +22,7 @@ pub struct Jobs<'a> {
 }
 
 impl<'a> Jobs<'a> {
-    /// Creates the connections when they are first needed.
+    /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
         Self { journal: Journal { pool: Pool::new(config.clone()) }, config, program }
     }
@@ -39,8 +39,8 @@ impl<'a> Jobs<'a> {
         Beside::start(self.program, &Handover { brokers, login, job: job.clone(), order }, output)
     }
 
-    /// Gives the order, and returns the status in which the job has ended. A continuous job is followed until its next
-    /// answer if a server runs it. Returns `None` after Ctrl-C, which stops the job.
+    /// Submits the order, and returns the job's final status. If a server runs a continuous job, the function returns
+    /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
     pub async fn carry_out(&self, action: Action, job: &Job) -> anyhow::Result<Option<Status>> {
         if self.journal.server().await?.is_none() {
             self.program.find()?;
@@ -59,7 +59,7 @@ impl<'a> Jobs<'a> {
         followed
     }
 
-    /// Stops a job. If no server is present to record that, this function does.
+    /// Stops a job. If no server is running, this function writes the job's new status itself.
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
         let (_, order) = self.journal.order(Action::Stop, job).await?;
         if self.journal.server().await?.is_none() {
@@ -104,7 +104,7 @@ impl<'a> Jobs<'a> {
         }
     }
 
-    /// Starts a process in place of a server. Without the program, the job waits for a server to come back.
+    /// Starts a child process in place of a server. Returns `None` if `aklight-jobs` is not found; the job then waits.
     fn stand_in(
         &self,
         job: &Job,
@@ -137,7 +137,7 @@ fn show(bar: &ProgressBar, status: &Status) {
     });
 }
 
-/// Returns an error unless the job has an answer. The error keeps the lines of the server's text.
+/// Returns an error if the job has failed or was stopped. The error keeps the line breaks of the server's message.
 pub fn check(status: &Status) -> anyhow::Result<()> {
     let lines = status.error.iter().flat_map(|error| error.lines());
     let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();

@@ -26,14 +26,14 @@ pub struct ProgramArgs {
 }
 
 impl ProgramArgs {
-    /// Returns the path of the program. The error says how to get it.
+    /// Returns the path of `aklight-jobs`. If the program is not found, the error says how to install it.
     pub fn find(&self) -> anyhow::Result<PathBuf> {
         if let Some(named) = &self.jobs_program {
             ensure!(named.is_file(), "--jobs-program {} does not exist", named.display());
             return Ok(std::path::absolute(named)?);
         }
         let own = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
-        // The last two are where cargo puts the program in a source tree.
+        // The last two paths below are the folders in which cargo builds the program in a source tree.
         let near = own.iter().flat_map(|own| {
             ["", "../../jobs/target/release", "../../jobs/target/debug"].map(|path| own.join(path))
         });
@@ -76,7 +76,7 @@ impl Beside {
 
 impl Drop for Beside {
     fn drop(&mut self) {
-        // Both fail only if the process has ended already.
+        // The two calls below fail only if the process has ended already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -71,7 +71,7 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// Replaces the file `path` with what `write` writes. After a failure, the old file is kept.
+/// Replaces the file `path` with the output of the function `write`. After a failure, the old file is kept.
 fn into_file(
     path: &Path,
     write: impl FnOnce(File) -> anyhow::Result<ExitCode>,

@@ -144,7 +144,7 @@ impl NameArgs {
         self.http.any()?.order(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
     }
 
-    /// Prints the answer of a broker as JSON, or else `line`.
+    /// Prints the broker's `answer` if the output format is JSON, and `line` otherwise.
     fn print(&self, answer: &Value, line: &str) -> anyhow::Result<()> {
         let mut output = Output::new(&self.output);
         match output.format() {

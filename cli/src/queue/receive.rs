@@ -1,7 +1,7 @@
 //! `aklight queue receive`: prints the next messages of a queue, and finishes them.
 //!
 //! The messages are finished after all of them are printed. If printing fails, the connection closes, and the broker
-//! returns them. For the same reason `--keep` cannot use the line protocol, and receives over HTTP.
+//! returns them to the queue. `--keep` receives over HTTP, because closing a line protocol connection has that effect.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! `aklight queue send`: sends one message from the command line, or one for each line of standard input.
 //!
 //! Each message is stored exactly once, even if a broker dies meanwhile: the producer repeats it under the same
-//! sequence. The producer would try for ever, so this command sets a limit.
+//! sequence number. The producer would retry for ever, so this command sets a time limit.
 
 use std::time::Duration;
 

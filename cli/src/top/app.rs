@@ -98,7 +98,7 @@ pub struct App {
     pub queues: Option<Result<Queues, String>>,
     /// The jobs and their server, or the reason why they are not known.
     pub jobs: Option<Result<Jobs, String>>,
-    /// The page of other metrics.
+    /// The state of the page of application and custom metrics.
     pub metrics: Metrics,
     /// The message that is shown to the user.
     pub notice: Option<Notice>,

@@ -48,7 +48,7 @@ pub enum Ask {
     Queues,
     /// The jobs and their server.
     Jobs,
-    /// Other metrics, and the chart of one.
+    /// The list of application and custom metrics, and the chart of the selected metric.
     Metrics(Question),
     /// The broker's time.
     Time,
@@ -70,7 +70,7 @@ pub enum BrokerAnswer {
     Queues(Queues),
     /// The jobs and their server.
     Jobs(Jobs),
-    /// A search, and the other metrics that it has found.
+    /// The search text, and the application and custom metrics that match it.
     Metrics(String, Listing),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
@@ -144,7 +144,7 @@ impl Asker {
         Ok(answer)
     }
 
-    /// Asks for the queues, and for the reports of workers that came in lately.
+    /// Requests the queues, and the recent reports of their workers.
     async fn queues(&self, now_ms: u64) -> anyhow::Result<Queues> {
         let mut http = self.http.any()?;
         let queues = http.get("/messages/queues").await?;
@@ -198,7 +198,7 @@ async fn jobs(client: &mut Client) -> anyhow::Result<Jobs> {
     let now_ms = client.time_ms().await?;
     let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
     let leases = match client.last(&Pattern::new(SERVER)?).await {
-        // An account may see jobs without the right to read the lease.
+        // An account that may see jobs may still lack the right to read the jobs server's lease.
         Err(ClientError::Refused(error)) if error.code.is_denial() => None,
         leases => Some(leases?),
     };

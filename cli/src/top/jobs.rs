@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use aklight_common::client::Message;
 use aklight_common::jobs::{Lease, Status};
 
-/// What is known about the jobs server.
+/// The state of the jobs server, according to its lease record.
 #[derive(Debug)]
 pub enum Server {
     /// A server holds this lease.
@@ -27,9 +27,9 @@ pub struct Jobs {
 
 impl Jobs {
     /// Reads the newest records of `jobs/status/+` and `jobs/server`. Malformed records are left out. `leases` is
-    /// `None` if the user may not read them.
+    /// `None` if the user may not read `jobs/server`, which holds the server's lease.
     ///
-    /// The lease is judged at `now_ms` only. Otherwise a slow answer would look like a server that has ended.
+    /// The lease's expiry is checked once, against `now_ms`. Checked later, a slow reply would make it look expired.
     pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
         let job = |message: &Message| {
             let (_, name) = message.topic.as_str().rsplit_once('/')?;

@@ -1,5 +1,5 @@
-//! The page of other metrics: the series of applications, and the user's own numbers. It has the search, the selection
-//! and the keys. Does no I/O.
+//! The state of the page of other metrics, which are application metrics and the user's custom metrics. This module
+//! handles the search, the selection and key presses. Does no I/O.
 
 use aklight_common::series::{self, Description};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use super::series::{SAMPLES_MAX, Series};
 
-/// The maximum number of rows. A search finds the others.
+/// The maximum number of rows in the list. The user can find further metrics with a search.
 const ROWS_MAX: usize = 200;
 
 /// The time span of the chart.
 pub const CHART_MS: u64 = 900_000;
 
-/// The maximum length of what is typed, in bytes.
+/// The maximum length of typed text, in bytes.
 const TYPED_MAX: usize = 200;
 
 /// The maximum length of the part of a rule's name that names the metric. The whole name may have 64 bytes.
@@ -23,15 +23,15 @@ const RULE_BYTES_MAX: usize = 48;
 /// The state of the page.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// What is shown.
+    /// The current search and selection.
     pub question: Question,
-    /// What the user is typing.
+    /// The input that the user is typing, if any.
     pub typing: Option<Typing>,
     /// The newest answer, or the error of the last request.
     pub listing: Option<Result<Listing, String>>,
 }
 
-/// What the page asks a broker.
+/// The parameters of the page's request to a broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Question {
     /// The words that a metric must contain.
@@ -72,7 +72,7 @@ pub struct Row {
     pub interval_ms: u64,
 }
 
-/// What the caller of [`Metrics::press`] has to do.
+/// An action that the caller of [`Metrics::press`] must carry out.
 #[derive(Debug, PartialEq)]
 pub enum Wish {
     /// Ask the broker again.
@@ -146,7 +146,7 @@ impl Listing {
         self.chart = Some((topic, values));
     }
 
-    /// Returns the place of the selected row.
+    /// Returns the index of the selected row.
     pub fn place(&self, question: &Question) -> usize {
         self.rows.iter().position(|row| Some(&row.topic) == question.selected.as_ref()).unwrap_or(0)
     }

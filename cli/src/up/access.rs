@@ -1,8 +1,8 @@
 //! Gives the producers and the consumer of `aklight up` and `aklight serve` their keys, if the brokers ask for them.
 //!
-//! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeys`]). A command line names
-//! only the files, because every user of the machine can read it. The files follow each change of the secret, so the
-//! secret can be replaced while the processes run.
+//! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeys`]). Command lines contain
+//! only the file names, because every user of the machine can read command lines. The files are rewritten whenever the
+//! secret changes, so the secret can be replaced while the processes run.
 
 use std::path::{Path, PathBuf};
 
@@ -42,7 +42,7 @@ impl Access {
         [format!("--key-file={}", text(&key)), format!("--ca={}", text(&ca))]
     }
 
-    /// Writes the keys if the secret has changed since the last call. Returns what the user should be told.
+    /// Writes the keys if the secret has changed since the last call. Returns messages for the user.
     pub fn refresh(&mut self) -> Vec<String> {
         match self.write() {
             Ok(remarks) => {

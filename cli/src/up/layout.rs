@@ -43,7 +43,7 @@ pub struct Layout {
     pub remark: Option<String>,
     /// The address of the page as people type it, if the user has named one.
     pub public_url: Option<String>,
-    /// For Kafka and MQTT: where their clients connect, or why they cannot.
+    /// Messages for the user that say at which addresses Kafka and MQTT are served, or why they are not served.
     pub doors: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ pub struct Broker {
     http: SocketAddr,
     peer: SocketAddr,
     data: PathBuf,
-    /// The flags that open the doors for Kafka and MQTT.
+    /// The flags that make the broker listen for Kafka and MQTT clients.
     doors: Vec<String>,
 }
 

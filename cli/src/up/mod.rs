@@ -8,9 +8,9 @@
 //!
 //! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints
 //! the output of all of them, and [`supervisor`] is the loop that keeps them running. [`access`] gives clients their
-//! keys if the brokers are closed. Unlike
-//! docker-compose, `up` does not support features such as resource limits and networks. It cannot add
-//! brokers to a cluster either. `aklight cluster add` adds a broker that was started by hand.
+//! keys if the brokers require a login. Unlike docker-compose, `up` does not support features such as resource limits
+//! and networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started by
+//! hand.
 
 mod access;
 mod console;

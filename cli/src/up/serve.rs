@@ -5,8 +5,8 @@
 //! reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer).
 //! `aklight serve` therefore needs no options for these settings.
 //!
-//! The broker decides whether it is closed, creates the secret and prints the login link. If it is closed, the producer
-//! and the consumer get their keys in files ([`Access`]), and use TLS.
+//! The broker decides whether it requires a login, creates the secret and prints the login link. If a login is
+//! required, the producer and the consumer get their keys in files ([`Access`]), and use TLS.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -80,7 +80,7 @@ impl ServeArgs {
         flags.into_iter().flatten()
     }
 
-    /// Returns the broker's flags for security. `has_access` says that the secret's file is named elsewhere.
+    /// Returns the broker's flags for security. If `has_access` is set, [`Access`] supplies the flag for the secret.
     fn security_flags(&self, has_access: bool) -> impl Iterator<Item = String> {
         let SecurityArgs {
             cluster_secret_file,

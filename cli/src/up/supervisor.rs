@@ -353,8 +353,8 @@ impl Supervisor {
     }
 }
 
-/// Whether a broker answers at this address. A closed broker would refuse a PING and record that in its audit log, so
-/// it is sent QUIT, which needs no key. A broker that accepts only TLS answers with an error.
+/// Whether a broker answers at this address. A broker that requires a login would refuse a PING and record that in its
+/// audit log, so it is sent QUIT, which needs no key. A broker that accepts only TLS answers with an error.
 fn broker_answers(broker: SocketAddr, is_open: bool) -> bool {
     let (question, answers): (&str, &[&str]) =
         if is_open { ("PING|up\n", &["PONG|up\n"]) } else { ("QUIT\n", &["BYE\n", "ERR|"]) };

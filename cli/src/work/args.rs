@@ -12,7 +12,7 @@ use crate::connect::BrokerListArgs;
 /// The maximum number of jobs. Each needs up to four file descriptors, and a process often has only 1,024.
 const JOBS_MAX: i64 = 200;
 
-/// The shortest visibility timeout. An extension needs a write to the disks of a majority.
+/// The shortest visibility timeout. It must leave time to extend it, which needs a disk write on a majority of brokers.
 const HOLD_MS_MIN: u32 = 1000;
 
 /// The arguments of `aklight work`.

@@ -6,8 +6,8 @@
 //!                                  ▲────────── a failure ─────────┘
 //! ```
 //!
-//! A job needs a [`Pass`] to take a message. While the breaker is half-open, there is only one pass. A pass counts only
-//! in the state that issued it, so a slow command that started before the breaker opened cannot close it.
+//! A job needs a [`Pass`] to take a message. While the breaker is half-open, there is only one pass. A pass's outcome
+//! is ignored after a state change, so a slow command that started before the breaker opened cannot close it.
 //!
 //! This module does no I/O. The caller passes the time.
 
@@ -30,7 +30,7 @@ pub struct Pass {
     turn: u64,
 }
 
-/// What became of a pass.
+/// The result of the work for which a [`Pass`] was issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The command succeeded.
@@ -52,12 +52,12 @@ pub struct Breaker {
 }
 
 impl Breaker {
-    /// Returns a closed breaker. It opens for `pause_ms` after `failures_max` failures in a row, unless that is 0.
+    /// Returns a closed breaker. It opens for `pause_ms` after `failures_max` failures in a row (0 means never).
     pub fn new(failures_max: u32, pause_ms: u64) -> Self {
         Self { failures_max, pause_ms, state: State::Closed { failures: 0 }, turn: 0 }
     }
 
-    /// Returns the state, as a report names it.
+    /// Returns the breaker's state in the form that the worker's reports use.
     pub fn state(&self) -> BreakerState {
         match self.state {
             State::Closed { .. } => BreakerState::Closed,

@@ -1,4 +1,4 @@
-//! The environment of a command: what it inherits from the worker, and what it is told about its message.
+//! The environment variables of a command: those inherited from the worker, and those that describe the message.
 //!
 //! A sender chooses the attributes, so their names get a prefix and cannot replace a variable such as `PATH`. The
 //! command inherits none of the worker's `AKLIGHT_…` variables except those in [`INHERITED`], because many of them hold

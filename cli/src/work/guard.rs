@@ -3,8 +3,8 @@
 //! The broker hands the messages of a dead worker to other workers, so its commands must not continue. The kernel can
 //! kill the child of a dead process, but not the child's children, such as the programs that a shell script starts.
 //!
-//! The worker writes a line to the guard's standard input for each process group: `+ID` when it starts, and `-ID`
-//! before its id can be used again. When the input ends, the guard kills the groups that are left.
+//! The worker writes lines to the guard's standard input: `+ID` when a process group starts, and `-ID` before the
+//! group's id can be used again. When the input ends, the guard kills the groups that are left.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Write};
@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 
 use crate::child;
 
-/// The worker's end of the guard.
+/// The worker's handle to the guard process.
 pub struct Guard(Child);
 
 impl Guard {
@@ -50,7 +50,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // `wait` closes the guard's input, which ends it. An error means that it has ended already.
+        // `wait` closes the guard's input, which makes the guard exit. An error means that the guard has ended already.
         let _ = self.0.wait();
     }
 }

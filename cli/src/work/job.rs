@@ -1,8 +1,8 @@
 //! A job: takes one message after another, runs the command for it, and tells the broker the result.
 //!
 //! Each job has a connection of its own, because a waiting RECEIVE delays the requests behind it. A request is never
-//! interrupted. So a job does not close a connection on which a message may be on its way, which would cost the message
-//! an attempt.
+//! interrupted, because a message may already be on its way. Closing the connection then would count as a failed
+//! attempt for that message.
 //!
 //! While no broker answers, the command continues: its receipt is still valid if the cluster as a whole was down. The
 //! command is killed as soon as a broker says that the receipt is stale.
@@ -30,7 +30,7 @@ use super::state::{Phase, State};
 /// How long a RECEIVE waits. An idle job notices a signal or an open breaker only after this time.
 const WAIT_MS: u32 = 1000;
 
-/// How often a job that has no pass asks the breaker again. People do not notice this delay.
+/// How often a job asks the circuit breaker again after a refusal. People do not notice this delay.
 const ADMIT_EVERY: Duration = Duration::from_millis(200);
 
 /// The number of extensions that are sent per visibility timeout. With three, one of them may be lost or late.
@@ -42,7 +42,7 @@ const HOLD_WAIT_MIN: Duration = Duration::from_secs(2);
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--timeout`. It is enough to remove temporary files.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What became of a command.
+/// The way in which a command ended.
 enum End {
     Succeeded,
     /// The command failed, for this reason.
@@ -59,9 +59,9 @@ enum End {
 pub struct Job<'a> {
     /// The worker's settings.
     pub args: &'a WorkArgs,
-    /// What all jobs share.
+    /// The state that all jobs share.
     pub state: &'a State,
-    /// The guard of the commands.
+    /// The process that kills the commands if the worker dies.
     pub guard: &'a Guard,
 }
 
@@ -179,7 +179,7 @@ impl Job<'_> {
         }
     }
 
-    /// Counts the end of a command in the report, and returns what it means for the breaker.
+    /// Counts the command's result in the worker's report, and returns the outcome for the circuit breaker.
     fn count(&self, end: &End) -> Outcome {
         match end {
             End::Succeeded => {
@@ -197,7 +197,7 @@ impl Job<'_> {
         }
     }
 
-    /// Tells the broker what became of a message.
+    /// Tells the broker whether a message is finished or must be returned to the queue.
     async fn settle(&self, receipt: Receipt, end: End, link: &mut Link) -> anyhow::Result<()> {
         let Receipt { id, attempt, .. } = receipt;
         match end {
@@ -259,7 +259,7 @@ fn is_lasting(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(nix::libc::ENOEXEC)
 }
 
-/// Returns the part of a reason that the broker keeps.
+/// Truncates a failure reason to the length that the broker stores.
 fn cut(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]
 }

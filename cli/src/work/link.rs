@@ -9,7 +9,7 @@ use aklight_common::client::{Client, ClientConfig, ClientError};
 
 /// A connection to one of the brokers.
 pub struct Link {
-    /// The broker in use, or the one to try next, is the first of the list.
+    /// The client settings. The first broker in their list is the one in use, or the one to try next.
     config: ClientConfig,
     client: Option<Client>,
     /// The connection that received the present message, if it has failed since.
@@ -24,7 +24,7 @@ impl Link {
         Self { config, client: None, failed: None, has_message: false, failures: 0 }
     }
 
-    /// Says whether this link has received a message that is not finished.
+    /// Records whether this link has received a message that is not finished yet.
     pub fn set_has_message(&mut self, has_message: bool) {
         self.has_message = has_message;
         self.failed = None;
@@ -74,7 +74,7 @@ impl Link {
     }
 }
 
-/// Whether a request may succeed when it is repeated. A refused login counts, because a key file may be replaced.
+/// Whether a request may succeed when it is repeated. This includes a refused login, as the key file may be replaced.
 pub fn is_passing(error: &ClientError) -> bool {
     !matches!(error, ClientError::Refused(error) if !error.code.is_passing())
 }

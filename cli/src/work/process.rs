@@ -24,7 +24,7 @@ use super::environment::{Variables, withheld};
 use super::guard::Guard;
 use crate::child;
 
-/// The size of one read from standard error. It is all that a pipe holds by default.
+/// The size of one read from standard error. It equals the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum number of reads after the command has ended. A program may enlarge its pipe to 1 MiB.
@@ -39,7 +39,7 @@ pub struct Process<'a> {
 }
 
 impl<'a> Process<'a> {
-    /// Starts a program with its arguments. This must be called on the main thread, whose end kills the program.
+    /// Starts a program. Call this on the main thread, because the program is killed when the calling thread ends.
     pub fn start(words: &[OsString], variables: &Variables, guard: &'a Guard) -> io::Result<Self> {
         let (program, args) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
         let ends = unix::signal(SignalKind::child())?;
@@ -140,7 +140,7 @@ async fn copy(part: &[u8], last: &mut LastLine) {
     let _ = spawn_blocking(move || io::stderr().write_all(&part)).await;
 }
 
-/// The beginning of the last line of a stream that is not blank.
+/// The beginning of the last non-blank line of a stream.
 #[derive(Default)]
 struct LastLine {
     bytes: Vec<u8>,

@@ -1,8 +1,8 @@
 //! Sends the worker's reports to `workers/QUEUE/WORKER`, over a connection of their own.
 //!
-//! A restarted worker uses the same topic again, so that restarts do not add topics. Its name is that of the machine.
-//! Further workers of the queue on that machine add the lowest free number: `web`, `web-2`, `web-3`. A worker holds its
-//! number by binding an abstract Unix socket, which the kernel frees however the process ends.
+//! A restarted worker uses the same topic again, so that restarts do not add topics. The default name is the machine's.
+//! Further workers of the queue on that machine add the lowest free number: `web`, `web-2`, `web-3`. A worker reserves
+//! its number by binding an abstract Unix socket, which the kernel frees however the process ends.
 
 use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
@@ -48,7 +48,7 @@ impl Reports {
             let address = SocketAddr::from_abstract_name(address)?;
             match UnixDatagram::bind_addr(&address) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                // Where such sockets are not allowed, the name is used without a claim.
+                // If the system does not allow abstract sockets, the name is used without being reserved.
                 bound => return Ok(Self { topic, _claim: bound.ok() }),
             }
         }

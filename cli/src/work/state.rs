@@ -1,4 +1,4 @@
-//! What the jobs of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
+//! The state that the jobs of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
 //!
 //! All jobs run on one thread. Changes that an operator should know of are logged here, once for all jobs.
 
@@ -69,7 +69,7 @@ impl State {
         *self.phase.borrow()
     }
 
-    /// Goes on to a phase, unless a later one is reached.
+    /// Advances to a phase. Does nothing if the worker is already in a later phase.
     pub fn enter(&self, phase: Phase) {
         self.phase.send_modify(|now| *now = phase.max(*now));
     }
@@ -87,7 +87,7 @@ impl State {
         pass
     }
 
-    /// Tells the breaker what became of a pass.
+    /// Gives a pass back to the circuit breaker, with the outcome of the command.
     pub fn record(&self, pass: Pass, outcome: Outcome) {
         self.breaker.borrow_mut().record(pass, outcome, self.clock.monotonic_ms());
         self.note_breaker();

@@ -191,7 +191,7 @@ impl Client {
         Ok(Fetched { messages, next })
     }
 
-    /// Calls `line` with each line of a FETCH, as [`Self::listing`] does. Returns where the next FETCH continues.
+    /// Calls `line` with each line of the reply to a FETCH, as [`Self::listing`] does. Returns the next offsets.
     pub(super) async fn fetch_each(
         &mut self,
         request: &FetchRequest,

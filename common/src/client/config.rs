@@ -33,8 +33,8 @@ pub struct ClientConfig {
     pub brokers: Vec<String>,
     /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
-    /// Whether the id of the key and a colon are put before `id`, if there is a key. An account needs no right for such
-    /// an id.
+    /// Whether `id` is prefixed with the key's id and a colon, if there is a key. An account may use ids with this
+    /// prefix without a special right.
     pub prefixes_id: bool,
     /// The key and the certificate authorities.
     pub login: Login,
@@ -79,7 +79,7 @@ impl ClientConfig {
         self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)
     }
 
-    /// Returns what the client says first to the broker at the address `peer`.
+    /// Returns the `AUTH` line and the id prefix for a new connection to the broker at the address `peer`.
     pub(super) fn greeting(
         &self,
         credentials: &Credentials,

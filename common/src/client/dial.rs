@@ -26,7 +26,7 @@ impl From<DialError> for String {
 }
 
 /// Connects to one broker. Its name is resolved again each time, and all its addresses are tried. Returns the
-/// connection, and what the client must say first.
+/// connection, and the greeting with which the client must log in.
 pub(super) async fn dial(
     config: &ClientConfig,
     broker: &str,

@@ -21,7 +21,7 @@ use super::socket::plain;
 use super::tls::Trust;
 use crate::wire::WireError;
 
-/// The maximum length of a key in bytes. A broker reads 4 KiB from a client that it does not know yet.
+/// The maximum length of a key in bytes. A broker reads at most 4 KiB from a client that has not logged in yet.
 const KEY_BYTES_MAX: usize = 2048;
 
 /// The maximum size of a file of certificates. The bundle of all public authorities has less than a quarter of this.
@@ -53,7 +53,7 @@ pub struct LoginArgs {
     plain_key: bool,
 }
 
-/// Accepts every text, because clap's error would show it. The key is checked when it is used.
+/// Accepts every text, because clap would print a rejected key in its error. The key is checked when it is used.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
 fn key(text: &str) -> Result<Key, Infallible> {
     Ok(Key(text.trim().to_owned()))
@@ -90,7 +90,7 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// Returns the key if it has the form of one. `place` says where it came from.
+    /// Returns the key if it is well-formed. `place` says where it came from.
     fn checked(self, place: impl fmt::Display) -> Result<Self, LoginError> {
         let is_valid = self.0.len() <= KEY_BYTES_MAX
             && self.0.contains('.')
@@ -207,7 +207,7 @@ impl Credentials {
         }
     }
 
-    /// Returns the id of the key. A token, which begins with `{"` in base64, has none.
+    /// Returns the id of the key, or `None` for a token. A token is recognized by its beginning, `{"` in base64.
     pub(super) fn key_id(&self) -> Option<&str> {
         let key = self.key.as_ref().filter(|key| !key.0.starts_with("eyJ"))?;
         key.0.rsplit_once('.').map(|(id, _)| id)

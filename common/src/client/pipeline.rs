@@ -92,7 +92,7 @@ enum Phase {
 /// The state of one producer. This type has no `Debug`, because its output may hold the key.
 pub(crate) struct Pipeline {
     config: ClientConfig,
-    /// The text before the producer id on this connection.
+    /// The prefix of the producer id on this connection.
     id_prefix: String,
     next_sequence: u64,
     records: BTreeMap<u64, Unanswered>,

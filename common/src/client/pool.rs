@@ -1,8 +1,8 @@
 //! Connections that many tasks share, for requests that may be repeated.
 //!
 //! Each request takes an idle connection or opens one. After a temporary error the request is repeated at the next
-//! broker, until the pool's patience is used up. A pool that has never reached a broker does not wait for one, because
-//! the address is then more likely to be wrong.
+//! broker, up to a maximum number of attempts. A pool that has never reached a broker does not retry, because the
+//! address is then probably wrong.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -39,7 +39,7 @@ struct Shared {
     has_connected: AtomicBool,
 }
 
-/// Evaluates a request with a connection of the pool, again after each temporary error.
+/// Runs a request on a connection of the pool, and repeats it after each temporary error.
 macro_rules! repeat {
     ($pool:expr, $client:ident => $request:expr) => {{
         let mut attempt = 0;
@@ -69,7 +69,7 @@ impl Pool {
         Self(Arc::new(Shared { config, idle, failures, has_connected }))
     }
 
-    /// Returns the partitions, once each has a leader. Their ends then include every acknowledged record.
+    /// Returns the partitions, once each has a leader. Their end offsets then cover every acknowledged record.
     pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
         repeat!(self, client => {
             let partitions = client.cluster().await?.partitions;
@@ -154,8 +154,8 @@ impl Pool {
         repeat!(self, client => client.produce(topic, key, payload).await)
     }
 
-    /// Stores payloads with PRODUCE_ONCE, under the sequences from `first` on. Any number of processes may do so with
-    /// the same producer id and the same payloads. Returns the position of the last one, if a broker still knows it.
+    /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Several processes may do so with the
+    /// same producer id and payloads. Returns the position of the last payload, if the broker still remembers it.
     pub async fn produce_once(
         &self,
         producer: &str,
@@ -163,7 +163,8 @@ impl Pool {
         (topic, key): (&str, &[u8]),
         payloads: &[&[u8]],
     ) -> Result<Option<Stored>, ClientError> {
-        // A part is sent only when the one before is stored. So a sequence that a broker has forgotten was stored.
+        // The payloads are sent in parts, each after the previous part is stored. So if the broker has forgotten a
+        // sequence number (`BadSequence`), the record with that number is already stored.
         const PART: usize = SEQUENCE_WINDOW as usize / 2;
         let mut last = None;
         for (first, part) in (first..).step_by(PART).zip(payloads.chunks(PART)) {

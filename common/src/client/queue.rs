@@ -1,4 +1,4 @@
-//! The requests of a worker, as methods of [`Client`]: it receives messages of a queue, and finishes, returns or holds
+//! The methods of [`Client`] with which a worker receives messages from a queue, and then finishes, returns or holds
 //! them.
 //!
 //! A receipt is valid on every connection and at every broker, so a request that has failed can be repeated on a new
@@ -92,7 +92,7 @@ impl Client {
         self.order(&Command::Return { queue, receipt, delay_ms, reason }).await
     }
 
-    /// Keeps a message for `hold_ms` from now on.
+    /// Sets the visibility timeout of a received message to `hold_ms` from now.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::give_back`]. The receipt is also stale if the message was returned.

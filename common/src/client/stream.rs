@@ -42,7 +42,7 @@ impl Stream {
         poll_fn(|context| {
             let written = self.poll_write(context, out);
             let Some(input) = input.as_deref_mut() else { return written };
-            // What was read takes precedence over a failed write, because it may say why the broker has closed.
+            // Received bytes take precedence over a failed write, because they may say why the broker has closed.
             match pin!(self.0.read_buf(input)).poll(context) {
                 Poll::Pending => written,
                 Poll::Ready(Ok(0)) => Poll::Ready(Err(closed())),

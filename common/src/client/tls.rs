@@ -23,13 +23,13 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Trusts the certificates in a PEM text. An error is a text for people.
+    /// Trusts the certificates in a PEM text. The error is a message for the user.
     pub(super) fn of_pem(pem: &[u8]) -> Result<Self, String> {
         let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
         Self::of(certificates, "it holds no certificate in the PEM format")
     }
 
-    /// Trusts the authorities of the operating system. An error is a text for people.
+    /// Trusts the authorities of the operating system. The error is a message for the user.
     pub(super) fn of_system() -> Result<Self, String> {
         Self::of(
             rustls_native_certs::load_native_certs().certs,

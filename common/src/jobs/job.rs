@@ -1,4 +1,4 @@
-//! What a job is: its work, its input and the place of its output.
+//! The definition of a job: its work, its input and the target of its output.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ pub struct Job {
     pub format: Format,
     /// The time between two runs of a continuous job, in milliseconds.
     pub every_ms: Option<u64>,
-    /// The end of each partition when the job was submitted. The first run reads no later record.
+    /// The end offset of each partition when the job was submitted. The first run reads no later record.
     pub ends: Vec<u64>,
     /// The folder from which relative paths start.
     pub dir: PathBuf,
@@ -38,7 +38,7 @@ pub enum Work {
     Sql {
         /// The statements, separated by semicolons.
         sql: String,
-        /// The table whose records since the previous run are the table `new`.
+        /// The source of the table `new`, which holds this table's records since the previous run.
         from: Option<String>,
         /// The columns of the table `last`, which holds the result of the previous run.
         last: Option<String>,
@@ -62,7 +62,7 @@ pub enum Work {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// The client reads the staged output.
+    /// The output is stored in the log (staged), and the client reads it from there.
     Client,
     /// Each row becomes a record of this topic.
     Topic(String),

@@ -29,7 +29,7 @@ pub enum JournalError {
     /// The request has failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A name does not make a topic.
+    /// A name does not form a valid topic or pattern.
     #[error(transparent)]
     Pattern(#[from] PatternError),
     /// A payload cannot be encoded or decoded.
@@ -62,7 +62,7 @@ impl Journal {
         Ok(decoded(self.pool.last(&Pattern::new(pattern)?).await?))
     }
 
-    /// Returns the end of each partition.
+    /// Returns the end offset of each partition.
     pub async fn ends(&self) -> Result<Vec<u64>> {
         Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
     }
@@ -96,7 +96,7 @@ impl Journal {
         Ok(self.newest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
     }
 
-    /// Proposes a commit. Returns the one that counts for its run, which is the first that was proposed.
+    /// Proposes a commit. Returns the run's winning commit, which is the first commit that was stored for the run.
     pub async fn commit(&self, job: &Job, commit: &Commit) -> Result<Commit> {
         let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
         let payload = serde_json::to_vec(commit)?;
@@ -109,7 +109,7 @@ impl Journal {
         Ok(serde_json::from_slice(&winner)?)
     }
 
-    /// Stores bytes in chunks. They count for nothing until a commit names their positions.
+    /// Stores bytes in the log in chunks, and returns their positions. They are ignored until a commit lists them.
     pub async fn stage(&self, bytes: &[u8]) -> Result<Vec<Position>> {
         let mut chunks = Vec::new();
         for chunk in bytes.chunks(CHUNK_BYTES) {

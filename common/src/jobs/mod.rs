@@ -4,13 +4,13 @@
 //! |---|---|---|
 //! | [`ORDERS`] | [`Order`]: run, stop or retry a job | clients |
 //! | `jobs/status/NAME`; `jobs/status` for queries | [`Status`] | the server |
-//! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the attempt that counts, for each run | the server |
+//! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the accepted result of each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
 //! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
 //! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs`; brokers renew it |
 //!
-//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and have one
-//! order. A query is a job without a name. Queries share their topics, so that they do not create any.
+//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
+//! ordered. A query is a job without a name. All queries share their topics, so that a query creates no new topic.
 //!
 //! [`Journal`] reads and writes these records. `docs/jobs.md` describes them for users.
 
@@ -28,11 +28,11 @@ pub use reports::{
 pub const KEY: &[u8] = b"jobs";
 /// The topic of orders.
 pub const ORDERS: &str = "jobs/orders";
-/// The topic of the status of queries, and the parent of those of named jobs.
+/// The status topic of queries. The status topics of named jobs are below it.
 pub const STATUS: &str = "jobs/status";
-/// The topic of the commits of queries, and the parent of those of named jobs.
+/// The commit topic of queries. The commit topics of named jobs are below it.
 pub const COMMITS: &str = "jobs/commits";
-/// The topic of staged output.
+/// The topic of staged output: the output of runs, stored before it is committed.
 pub const STAGED: &str = "jobs/staged";
 /// The topic of the lease.
 pub const SERVER: &str = "jobs/server";

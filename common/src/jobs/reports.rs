@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::job::Job;
 use crate::client::Login;
 
-/// What a client wants the server to do.
+/// A client's request to the server to run, stop or retry a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     /// When the order was given, in Unix milliseconds by the broker's clock.
@@ -28,7 +28,7 @@ pub enum Action {
     Retry,
 }
 
-/// What `aklight` writes to the standard input of `aklight-jobs beside`.
+/// The message that `aklight` writes to the standard input of `aklight-jobs beside`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The addresses of the brokers.
@@ -41,16 +41,16 @@ pub struct Handover {
     pub order: Option<(u64, Action)>,
 }
 
-/// The attempt that counts for one run of a job. PRODUCE_ONCE keeps the first commit of each run.
+/// The accepted result of one run of a job. If a run is computed several times, PRODUCE_ONCE keeps the first commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
     /// The number of the run, from 1.
     pub run: u64,
-    /// When the run's input was frozen, in Unix milliseconds by the broker's clock.
+    /// When the offsets of the run's input were fixed, in Unix milliseconds by the broker's clock.
     pub ts: u64,
     /// The offset in each partition at which the run's new records begin. It may be empty in the first run.
     pub from: Vec<u64>,
-    /// The offset in each partition at which they end.
+    /// The offset in each partition at which the run's new records end.
     pub to: Vec<u64>,
     /// The offset in each partition at which the new records of the next run begin.
     pub next: Vec<u64>,
@@ -121,7 +121,7 @@ impl State {
     }
 }
 
-/// What the server says about a job.
+/// The status of a job, as the server reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// When the status was written, in Unix milliseconds by the broker's clock.
@@ -130,17 +130,17 @@ pub struct Status {
     pub job: Job,
     /// The offset of the last order that was carried out for the job.
     pub order: u64,
-    /// Whether that order is a retry that is not finished.
+    /// Whether the last order is a retry that is not finished.
     pub is_retrying: bool,
     /// The state.
     pub state: State,
     /// The number of runs whose output is published.
     pub runs: u64,
-    /// The number of rows that they have published.
+    /// The number of rows that all runs have published.
     pub rows: u64,
-    /// When the input of the last such run was frozen.
+    /// When the input offsets of the last published run were fixed, in Unix milliseconds.
     pub answer_ts: Option<u64>,
-    /// The chunks of that run's output, if the client reads it.
+    /// The positions of the output chunks of the last published run, if the job's target is the client.
     pub output: Vec<(u32, u64)>,
     /// The number of dead letters.
     pub dead: u64,
@@ -209,7 +209,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// How long a server still counts as present after its lease has passed. Another one may be about to take over.
+    /// How long a server still counts as present after its lease has expired. Another server may be about to take over.
     pub const GRACE_MS: u64 = 5_000;
 
     /// Whether a server is present at the time `now_ms`.
@@ -220,7 +220,7 @@ impl Lease {
     }
 }
 
-/// What the server knows about a worker.
+/// The state of a worker, as the server sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
     /// The name of the worker.
@@ -233,7 +233,7 @@ pub struct Worker {
     pub done: u64,
     /// The number of tasks that have failed.
     pub failed: u64,
-    /// The score from 0 to 100. The worker with the highest one gets the next task.
+    /// The score from 0 to 100. The free worker with the highest score gets the next task.
     pub score: u8,
 }
 

@@ -36,7 +36,7 @@ impl MessageLines {
     }
 
     /// Appends a record as a line, newline included.
-    // This function runs for every record that is read. Left to the compiler, it and `PositionText::at` became calls.
+    // This function runs for every record that is read. The compiler did not inline it or `PositionText::at` by itself.
     #[inline(always)]
     pub fn put(
         &mut self,

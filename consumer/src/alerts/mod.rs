@@ -16,13 +16,13 @@
 //! restart, finds the message in the file and sends it. The message may have been delivered before the kill. The table
 //! shows for each destination how a repeat is avoided or recognized:
 //!
-//! | to | killed after the message was sent and before it was removed |
+//! | destination | if the consumer is killed after sending the message but before removing it from the file |
 //! |---|---|
-//! | a record at the broker | sent again under the same sequence number (PRODUCE_ONCE): once |
-//! | WhatsApp | looked up at Twilio before it is sent again: once |
-//! | a webhook | sent again under the same `Idempotency-Key`: at least once, and the receiver can tell |
-//! | e-mail | sent again under the same `Message-ID`: at least once, and mail programs can tell |
-//! | the console | printed again: at least once, but only a kill within a few milliseconds can cause this |
+//! | a record at the broker | sent again under the same sequence number (PRODUCE_ONCE): stored once |
+//! | WhatsApp | looked up at Twilio before it is sent again: delivered once |
+//! | a webhook | sent again under the same `Idempotency-Key`: at least once, and the receiver can detect the repeat |
+//! | e-mail | sent again under the same `Message-ID`: at least once, and mail programs can detect the repeat |
+//! | the console | printed again: at least once, but only a kill within a few milliseconds can cause a repeat |
 //!
 //! # Two consumers of one name
 //!

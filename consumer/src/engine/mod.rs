@@ -244,7 +244,7 @@ impl Engine {
                 }
                 self.judge(topic, &sample, now_ms);
             }
-            // A series may have NaN as a value, or say that it has ended. No rule compares those.
+            // A time series record may hold NaN or mark the end of the series. It is valid, but no rule checks it.
             (Err(_), _)
                 if series::value(payload).is_some() && series::parts(topic.as_str()).is_some() => {}
             (Err(error), _) if self.expects_samples(topic) => self.report_broken(topic, &error),

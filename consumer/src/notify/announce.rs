@@ -56,7 +56,7 @@ pub async fn announce(
                     Err(error) if error.code == ErrorCode::BadSequence => {
                         debug!(%topic, sequence, "recorded by an earlier run");
                     }
-                    // Without a right, every alert is refused. This is logged only when the number has doubled.
+                    // Without permission, every record is refused. Only the 1st, 2nd, 4th, ... refusal is logged.
                     Err(error) if error.code == ErrorCode::Forbidden => {
                         forbidden += 1;
                         if forbidden.is_power_of_two() {

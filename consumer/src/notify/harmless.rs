@@ -1,6 +1,6 @@
 //! Makes untrusted text safe to show in a chat, so that it cannot mention users or contain links.
 //!
-//! Everybody who may send records can choose topics and units, and chats give some texts a special meaning.
+//! Any client that may send records can choose topics and units, and chats give some texts a special meaning.
 //! `<!channel>` and `@everyone` notify all members, and `<https://…|click here>` hides where a link leads. [`chat`]
 //! breaks these with a zero-width character (U+200B), so that every message can be shown in any chat. Other markup is
 //! escaped as each service requires: [`slack`], [`discord`], [`whatsapp`].

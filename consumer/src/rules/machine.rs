@@ -17,7 +17,7 @@
 //! as the pause between the two alerts. So if a problem returns every hour, the second alert keeps firing between the
 //! failures, and people are not notified every hour.
 //!
-//! # Whose clock
+//! # Which clock is used
 //!
 //! The clock of a source (the machine that measures) may be wrong by minutes or years, and may be changed at any
 //! time. So that clock is used only for the time between two samples of the same source: how long a threshold held,

@@ -9,7 +9,7 @@
 //! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
 //! No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
-//! Left out: who is notified (module `notify`), and how the state is stored (`alerts`).
+//! This module does not send notifications (see module `notify`) or store the state (see module `alerts`).
 
 pub mod added;
 pub mod book;

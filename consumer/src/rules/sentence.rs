@@ -65,7 +65,7 @@ impl Sentence {
         Ok(sentence)
     }
 
-    /// Converts the rule that is written as a sentence to a condition on a number.
+    /// Converts this sentence (the parsed text of a rule) to a condition on the numeric field `field`.
     pub(super) fn measured(&self, field: &str) -> Result<Measured, String> {
         let Some(fire) = self.fire.clone() else {
             return Err("begin with a comparison, as in \"> 90 for 2m clear < 80\"".to_owned());

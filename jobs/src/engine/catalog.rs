@@ -27,7 +27,7 @@ use crate::log::{Encoding, TopicTable, builtin};
 /// The number of records of each partition from which the columns of a JSON table are derived.
 const SAMPLE_RECORDS: u64 = 1_000;
 
-/// What `CREATE EXTERNAL TABLE` has said.
+/// The definition of a table, from `CREATE EXTERNAL TABLE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Definition {
     /// `aklight:///` and a pattern, a URL, or an absolute path.
@@ -60,7 +60,7 @@ pub fn pattern_of(topics: &str) -> Result<Pattern> {
 }
 
 fn columns_of(schema: &Schema) -> Vec<(String, String)> {
-    // Views of strings are not sent well between workers.
+    // `Utf8View` columns are stored as `Utf8`, because string views do not transfer well between workers.
     let kind = |field: &Field| match field.data_type() {
         DataType::Utf8View | DataType::Null => DataType::Utf8.to_string(),
         other => other.to_string(),

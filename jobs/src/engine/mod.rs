@@ -1,7 +1,7 @@
 //! Computes the rows of one run, in this process or on workers.
 //!
-//! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and places
-//! ([`stores`]). If workers are present, the same plan goes to them. [`verify`] compares the two ways.
+//! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
+//! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
 
 pub mod catalog;
 mod session;
@@ -37,7 +37,7 @@ use crate::workers::Scheduler;
 pub use session::Session;
 pub use stores::Files;
 
-/// What all runs of a process share.
+/// The state that all runs of a process share.
 #[derive(Clone)]
 pub struct Engine {
     /// The brokers.
@@ -51,7 +51,7 @@ pub struct Engine {
     memory: Arc<dyn MemoryPool>,
 }
 
-/// What one run reads.
+/// The input of one run.
 pub struct Input<'a> {
     /// The folder from which relative paths start.
     pub dir: &'a Path,
@@ -93,7 +93,7 @@ pub fn runtime(pool: Pool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
 }
 
 impl Engine {
-    /// Creates an engine without workers. Sorts and groups go to the disk when they would take half of the memory.
+    /// Creates an engine without workers. Sorting and grouping spill to disk when they would take half of the memory.
     pub fn new(pool: Pool, files: Files, programs: Programs) -> Self {
         let mut system = sysinfo::System::new();
         system.refresh_memory();
@@ -110,7 +110,7 @@ impl Engine {
         }
     }
 
-    /// Creates the session of a run. Each has its own runtime, because a runtime remembers the lists of files.
+    /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
     pub fn session(&self, input: &Input<'_>, place: Place) -> Result<Session> {
         let pool = &self.journal.pool;
         let runtime =
@@ -147,7 +147,7 @@ impl Engine {
     ) -> Result<SendableRecordBatchStream> {
         let (earlier, statement) = session::parse(query.sql)?;
         ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
-        // Workers are not used after a COPY. If one failed, all statements would be repeated, and a COPY cannot be.
+        // Workers are not used after a COPY. A worker failure repeats all statements, and a COPY cannot be repeated.
         let has_copied = earlier.iter().any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in earlier {
             collect(self.run(input, query, statement, Place::Here).await?).await?;

@@ -136,7 +136,7 @@ impl Session {
         is_query(statement) && !names.is_empty() && !names.iter().any(|name| self.is_function(name))
     }
 
-    /// Makes the records of a table since the previous run the table `new`.
+    /// Defines the table `new`, which holds the records of the table `from` since the previous run.
     pub async fn define_new(&self, from: &str) -> Result<()> {
         let table: Arc<dyn TableProvider> = self.table(from).await?;
         let table =

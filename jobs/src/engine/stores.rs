@@ -14,7 +14,7 @@ use url::Url;
 
 use crate::log::LogStore;
 
-/// The clients of the buckets that were used. They are kept for their connections and credentials.
+/// The clients of the S3 buckets used so far. They are cached, so that their connections and credentials are reused.
 static BUCKETS: LazyLock<Mutex<HashMap<String, Arc<dyn ObjectStore>>>> =
     LazyLock::new(Mutex::default);
 
@@ -57,9 +57,9 @@ fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
 /// The local files that jobs may use.
 #[derive(Debug, Clone)]
 pub enum Files {
-    /// All of them, because the process works for the user who started it.
+    /// All files, because the process works for the user who started it.
     All,
-    /// Those in a folder, whose path is canonical.
+    /// The files in one folder. The folder's path is canonical.
     Within(PathBuf),
     /// No file.
     Denied,

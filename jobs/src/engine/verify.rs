@@ -12,10 +12,10 @@ use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 /// The relative difference up to which two floating-point numbers are equal.
 const TOLERANCE: f64 = 1e-9;
 
-/// The values that must be equal, and the floating-point numbers.
+/// A row, split into the values that are compared exactly and the floating-point numbers.
 type Row = (Vec<String>, Vec<f64>);
 
-/// Returns an error that shows a difference, if the results have one.
+/// Compares two results. If they differ, returns an error that shows one difference.
 pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
     const HINT: &str = "this is expected only of a query that leaves a choice, such as LIMIT without a full ORDER BY";
     let (first, second) = (sorted_rows(first)?, sorted_rows(second)?);

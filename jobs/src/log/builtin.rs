@@ -16,7 +16,7 @@ use super::table::{Encoding, TopicTable};
 /// The schema of the tables of metrics.
 pub const METRICS: &str = "metrics";
 
-/// The tables besides those of the kinds of [`Metric`], with their topics and further columns.
+/// The built-in tables that do not belong to one [`Metric`]. Each has a name, a topic pattern and its extra columns.
 const OTHERS: [(&str, &str, &str); 4] = [
     ("metrics.all", "metrics/#", ""),
     (
@@ -85,7 +85,7 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
     }))
 }
 
-/// Returns the fields of a metric's samples. The table of metrics lists only those that rules can compare.
+/// Returns the fields of a metric's samples. [`Metric::about`] lists only the fields that alert rules can compare.
 fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
     let more = match metric {
         Metric::State => "state health exit_code oom_killed failed",

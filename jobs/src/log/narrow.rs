@@ -2,9 +2,9 @@
 //!
 //! The engine applies the filters again, so reading too much is only slow. Reading too little would be a wrong answer.
 //!
-//! `time` is when a sample was measured, but the log's index knows when it came in. So this module assumes two things
-//! of AKLight's producers. A machine's clock is at most [`AHEAD_MS`] ahead of the broker's. The samples of one topic
-//! arrive in the order in which they were measured, although they may be late by any time.
+//! `time` is when a sample was measured, but the log's index holds the time of arrival. So this module assumes two
+//! things of AKLight's producers. A machine's clock is at most [`AHEAD_MS`] ahead of the broker's. The samples of one
+//! topic arrive in the order in which they were measured, although they may be arbitrarily late.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -102,7 +102,8 @@ pub async fn offsets(
     Ok(offsets)
 }
 
-/// Asks the log's index. A broker of an earlier release cannot be asked, and the result is then empty.
+/// Returns the first offset of each partition since the time `ms`. The result is empty if the broker is too old to
+/// know the SINCE command.
 async fn since(pool: &Pool, ms: u64) -> Result<Vec<Offset>> {
     match pool.since(ms).await {
         Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => Ok(Vec::new()),
@@ -110,7 +111,7 @@ async fn since(pool: &Pool, ms: u64) -> Result<Vec<Offset>> {
     }
 }
 
-/// Whether a sample from the position `from` on may have been measured at or before `ms`.
+/// Whether a sample at or after `offset` may have been measured at or before `ms`.
 async fn has_late(
     pool: &Pool,
     topics: &[TopicCount],

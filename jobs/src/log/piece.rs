@@ -30,8 +30,8 @@ pub struct Piece {
 pub enum Shape {
     /// The payload is the line.
     Plain,
-    /// The payload is CSV with this delimiter and this quote. A quote that it leaves open is closed, because it would
-    /// take the following records into its field.
+    /// The payload is CSV with this delimiter and this quote. An unclosed quote is closed, because later records
+    /// would otherwise become part of the quoted field.
     Csv(u8, u8),
     /// The payload is a JSON object, to which `time` and the [`Labels`] are added. Other payloads are left out.
     Labelled,
@@ -144,13 +144,13 @@ fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
 pub struct Sample {
     /// When it was measured, in Unix milliseconds.
     pub ts: Option<i64>,
-    /// Only its type is checked.
+    /// The value is not used. It is parsed only to check its type.
     #[serde(rename = "value")]
     _value: Option<f64>,
 }
 
 impl Sample {
-    /// Returns the sample in a payload, if that is a JSON object with fitting types.
+    /// Returns the sample in a payload, if the payload is a JSON object whose fields have the right types.
     pub fn of(payload: &[u8]) -> Option<Self> {
         payload.trim_ascii_start().starts_with(b"{").then_some(())?;
         serde_json::from_str(std::str::from_utf8(payload).ok()?).ok()
@@ -162,7 +162,7 @@ impl Sample {
 pub struct Labels<'a> {
     /// The topic. For an alert it is the topic of the sample.
     pub topic: &'a str,
-    /// The producer, if it has measured the record.
+    /// The name of the producer, if the topic belongs to an AKLight producer.
     pub producer: Option<&'a str>,
     /// The container, unless the record is about a machine.
     pub container: Option<&'a str>,

@@ -23,7 +23,7 @@ const PIECES_PER_TASK: u64 = 8;
 pub struct Window {
     /// Where the new records begin. If it is empty, all records are new.
     pub from: Vec<u64>,
-    /// Where the records end. If it is empty, they end where the log does when it is first read.
+    /// The end offsets. If the list is empty, the run uses the ends of the log at the time of its first read.
     pub to: Vec<u64>,
 }
 
@@ -35,7 +35,7 @@ pub struct Snapshot {
     /// The progress of the run.
     pub progress: Arc<Progress>,
     window: Window,
-    /// Asked for only when a topic is read, so that a query over files needs no broker.
+    /// The partitions. They are requested only when a topic is read, so that a query over files needs no broker.
     partitions: OnceCell<Vec<PartitionInfo>>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads pieces of the log for the engine, which takes them for files in an object store.
+//! Reads pieces of the log for the SQL engine, which treats them as files in an object store.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::progress::Progress;
 /// The URL of the store in a plan.
 pub const LOG_URL: &str = "aklight://log";
 
-/// The limits of the number of records in one FETCH. A FETCH has no last offset, so it may return records after the
-/// piece. It therefore begins small, and doubles as long as its records are needed.
+/// The limits of the number of records in one FETCH. A FETCH has no end offset, so it may return records after the
+/// piece. The number therefore starts small, and doubles with each FETCH until the piece is read.
 const FETCH_RECORDS: std::ops::RangeInclusive<u64> = 256..=16_384;
 
-/// The size that a FETCH should not exceed, in bytes. It gets fewer records after one that did.
+/// The size that a FETCH should not exceed, in bytes. After a larger reply, the number of records is halved.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 
 /// The log as an object store that can only be read.

@@ -27,7 +27,7 @@ use crate::failure;
 /// memory.
 const VALUE_BYTES: usize = 16;
 
-/// What the payloads of a table are.
+/// The format of a table's payloads.
 #[derive(Debug, Clone)]
 pub enum Encoding {
     /// Lines of CSV.
@@ -43,7 +43,7 @@ pub enum Encoding {
 pub struct TopicTable {
     /// The topics. No topic matches two of the patterns.
     pub patterns: Vec<Pattern>,
-    /// What the payloads are.
+    /// The format of the payloads.
     pub encoding: Encoding,
     /// The columns.
     pub schema: SchemaRef,

@@ -9,15 +9,15 @@ use anyhow::{Result, bail, ensure};
 use super::process::{Failure, Program};
 use super::{DEAD_LETTERS_MAX, Role, key_of};
 
-/// A program that fails for this many units, and has succeeded for none, is broken. Finding all of them would take
-/// hours.
+/// A program that fails for this many units, and has not succeeded once, is treated as broken. Finding every failing
+/// unit would take hours.
 const FAILURES_IN_A_ROW_MAX: usize = 20;
 
 /// The number of characters that a dead letter keeps of its record, and of the error. All dead letters of a run must
 /// fit into its commit.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// What a program has made of an input.
+/// The result of running a program over an input.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The lines that it has written.
@@ -100,8 +100,8 @@ mod tests {
     use super::*;
     use crate::programs::Programs;
 
-    /// Returns a folder with the shell script `program`. A child process writes it. If this process had the file open
-    /// while another test forks, the script could not be started.
+    /// Returns a folder with the shell script `program`. A child process writes the script. If this process had it
+    /// open while another test forks, the script could not be started.
     fn folder_with(script: &str) -> (tempfile::TempDir, Programs) {
         let folder = tempfile::tempdir().expect("a folder");
         let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;

@@ -35,7 +35,7 @@ pub use process::Programs;
 /// The maximum number of dead letters of a run. With more, the program or the input is probably the wrong one.
 const DEAD_LETTERS_MAX: usize = 1_000;
 
-/// What a program does in a job.
+/// The role of a program in a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// It reads the records.
@@ -44,7 +44,7 @@ pub enum Role {
     Reduce,
 }
 
-/// What a task reports besides its lines.
+/// An event that a task reports in addition to its output lines.
 #[derive(Debug, Serialize, Deserialize)]
 enum Note {
     Dead(DeadLetter),

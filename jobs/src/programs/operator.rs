@@ -29,14 +29,14 @@ use super::process::{Program, Programs};
 use super::{Note, Role, halving, key_of};
 use crate::failure;
 
-/// The input after which a task starts another process, in bytes. The input is kept in memory for retries.
+/// The size of the input after which a task starts another process, in bytes. The input is kept in memory for retries.
 const PROCESS_BYTES: usize = 64 << 20;
 
 /// The limits of a batch of output. A batch must fit into one message between workers.
 const BATCH_ROWS: usize = 8_192;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Begins an encoded [`Step`]. No message of Ballista's own operators begins with a zero.
+/// The prefix of an encoded [`Step`]. No message of Ballista's own operators begins with a zero byte.
 const MARK: &[u8] = b"\0program";
 
 /// The output of the operator. A row is a line with its key, or a [`Note`] as JSON.
@@ -45,10 +45,10 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
     Arc::new(Schema::new(fields.map(|(name, kind)| Field::new(name, kind, true)).to_vec()))
 });
 
-/// What the operator runs.
+/// The program that the operator runs, with its settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Step {
-    /// What the input is.
+    /// Whether the program is `map` or `reduce`, which determines its input.
     pub role: Role,
     /// The command.
     pub command: String,
@@ -234,8 +234,8 @@ impl ExecutionPlan for ProgramExec {
     }
 }
 
-/// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator runs the receiver's
-/// programs.
+/// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator looks up its program in the
+/// program folder of the process that decoded it.
 #[derive(Debug)]
 pub struct Codec {
     programs: Programs,

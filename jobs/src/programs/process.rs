@@ -24,7 +24,7 @@ pub struct Programs(pub Option<PathBuf>);
 /// A program.
 #[derive(Debug)]
 pub struct Program {
-    /// The name as the job has it.
+    /// The name of the program, as written in the job.
     pub command: String,
     file: PathBuf,
     timeout: Duration,

@@ -21,11 +21,11 @@ const OUTPUT_BYTES_MAX: usize = 256 << 20;
 /// The output of a run.
 #[derive(Default)]
 pub struct Output {
-    /// What the target gets.
+    /// The bytes for the job's target.
     pub bytes: Vec<u8>,
-    /// The number of rows in that.
+    /// The number of rows in `bytes`.
     pub rows: u64,
-    /// What a later run needs. [`Commit::kept`] describes it.
+    /// The data that a later run needs. [`Commit::kept`] describes it.
     pub kept: Vec<u8>,
     /// The dead letters.
     pub dead: Vec<DeadLetter>,
@@ -33,7 +33,7 @@ pub struct Output {
     pub retries: u64,
 }
 
-/// Computes a run. `earlier` is the previous commit, or the one that the run repeats.
+/// Computes a run. `earlier` holds the job's previous commit, and the commit that this run repeats, if any.
 pub async fn compute(
     engine: &Engine,
     job: &Job,

@@ -5,10 +5,10 @@
 //! *published*: to a topic with PRODUCE_ONCE, where each row has its number as the sequence, or to a file, which is
 //! replaced.
 //!
-//! | the process dies | the next one |
+//! | the process dies | the next process |
 //! |---|---|
 //! | before the commit | computes the run again |
-//! | after it | publishes the same staged rows under the same sequences |
+//! | after the commit | publishes the same staged rows under the same sequences |
 //!
 //! Two processes may run a job at the same time. Both then continue from the commit that has won.
 
@@ -71,12 +71,12 @@ impl Runner {
         self.status.lock().clone()
     }
 
-    /// Whether the job has ended, and the log says so.
+    /// Whether the job has ended, and its final status is stored in the log.
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Relaxed)
     }
 
-    /// Runs the job until it ends, and records how it has ended. The error says that this could not be recorded.
+    /// Runs the job until it ends, and stores its final status. An error means that the status could not be stored.
     pub async fn run(&self) -> Result<()> {
         let mut failures = 0;
         while self.status().state == State::Running {
@@ -197,7 +197,7 @@ impl Runner {
         Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
     }
 
-    /// Computes, commits and publishes one run. Returns the commit that counts for it.
+    /// Computes, commits and publishes one run. Returns the run's winning commit, which may come from another process.
     async fn run_once(&self, earlier: Earlier<'_>) -> Result<Commit> {
         let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
         match &self.job.into {
@@ -252,7 +252,7 @@ impl Runner {
         Ok(winner)
     }
 
-    /// Freezes the input of a run.
+    /// Fixes the offsets that a run reads.
     async fn window(&self, earlier: Earlier<'_>) -> Result<Window> {
         let journal = &self.engine.journal;
         let mut window = match earlier {

@@ -1,8 +1,8 @@
 //! Decides which of several servers is active.
 //!
-//! The newest record of `jobs/server` names the active server, which renews it. Another server takes over when the
-//! record has not changed for as long as it says. Two servers may be active for a moment, and the one that wrote first
-//! then steps back. That is only wasted work: commits, and not the lease, keep a job from being published twice.
+//! The newest record of `jobs/server` is the lease. It names the active server, which renews it. Another server takes
+//! over when the lease was not renewed within its `valid_ms`. Two servers may be active for a moment, and the one that
+//! wrote first then steps down. That only wastes work: commits, not the lease, keep a job from being published twice.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep};
 
 use super::Activity;
 
-/// The time between two looks of a waiting server, and between two checks of the active one for work.
+/// How often a waiting server reads the lease, and how often the active server checks whether it has work.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The time between two renewals while jobs run, and while none does. Each renewal is a write to the brokers' disks.
+/// The time between two renewals while jobs run, and while no job runs. Each renewal writes to the brokers' disks.
 const RENEW_BUSY: Duration = Duration::from_millis(400);
 const RENEW_IDLE: Duration = Duration::from_secs(2);
 
-/// How much longer than the time between two renewals a lease lasts.
+/// A lease lasts for the time between two renewals plus this margin.
 const MARGIN: Duration = Duration::from_millis(1_000);
 
 /// One server's view of the lease.
@@ -30,7 +30,7 @@ pub struct Keeper {
     pub name: String,
     /// Identifies the server's process.
     pub instance: String,
-    /// What the server reports in the lease.
+    /// The activity that the server reports in the lease.
     pub activity: Activity,
 }
 

@@ -27,7 +27,7 @@ use lease::Keeper;
 /// The maximum number of queries and one-time jobs that run at a time. Each may hold its whole output in memory.
 const RUNS_MAX: usize = 8;
 
-/// What a server is doing.
+/// The current activity of a server: its workers, and its running jobs and queries.
 #[derive(Clone)]
 pub struct Activity {
     scheduler: Option<Arc<Scheduler>>,
@@ -116,7 +116,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the lease, and serves until it is lost. Returns the name of the server that has it then.
+/// Waits for the lease, and serves until the lease is lost. Returns the name of the server that has taken over.
 async fn term(
     keeper: &Keeper,
     engine: &Engine,

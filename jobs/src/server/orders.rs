@@ -1,7 +1,7 @@
 //! Carries out the orders of clients, while this server is the active one.
 //!
-//! The status of a job says which order was the last for it. So a server that takes over reads the statuses, applies
-//! the later orders to them, and runs what is left running.
+//! The status of a job holds the offset of the last order that was carried out for it. So a server that takes over
+//! reads the statuses, applies the later orders to them, and runs the jobs that are still in the state `Running`.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

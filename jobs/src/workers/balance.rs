@@ -1,7 +1,7 @@
-//! Chooses the worker for each task, and keeps the record from which a worker's score is computed.
+//! Chooses the worker for each task, and keeps the statistics from which a worker's score is computed.
 //!
-//! A task goes only to a worker with a free slot, so a slow worker gets fewer tasks with either method. The score
-//! decides among the free ones:
+//! A task goes only to a worker with a free slot, so a slow worker gets fewer tasks, whether workers are chosen by
+//! score or by round robin. The score decides among the free workers:
 //!
 //! | part | weight | from 0 to 1 |
 //! |---|---|---|
@@ -44,7 +44,7 @@ pub enum Balance {
     RoundRobin,
 }
 
-/// What is known about one process of a worker.
+/// The statistics of one worker process.
 #[derive(Debug, Clone)]
 struct Record {
     since_s: u64,
@@ -168,8 +168,8 @@ pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
     workers
 }
 
-/// Gives a worker the next task, if one waits. Ballista knows which parts of a stage must form one task, but offers
-/// that only through its own policies. So they are asked, with a cluster of one worker that has one slot.
+/// Gives a worker the next waiting task, if any. Ballista knows which parts of a stage must form one task, but only its
+/// own policies can use that. So one of these policies is run on a temporary cluster of one worker with one slot.
 async fn bind_one(
     worker: ExecutorMetadata,
     jobs: Arc<HashMap<JobId, JobInfoCache>>,

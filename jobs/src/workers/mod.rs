@@ -4,7 +4,7 @@
 //! ([`crate::worker`]). Ballista cuts a plan into stages and tasks, and moves rows between them. [`balance`] chooses
 //! the worker for each task.
 //!
-//! Ballista's ports have no authentication. So the server opens none unless it is told to.
+//! Ballista's ports have no authentication. So the server opens them only if `--listen` is given.
 
 mod balance;
 mod scheduler;
@@ -21,7 +21,7 @@ pub const MESSAGE_BYTES_MAX: u32 = 256 << 20;
 /// The seconds without a heartbeat after which a worker is lost. The scheduler checks once a second.
 const LOST_AFTER_S: u64 = 3;
 
-/// Returns the name of a worker. Its id is the name, `#`, and a number that is drawn for each process.
+/// Returns the name in a worker's id. The id is the name, `#`, and a random number that identifies the process.
 fn name_of(id: &str) -> &str {
     id.rsplit_once('#').map_or(id, |(name, _)| name)
 }

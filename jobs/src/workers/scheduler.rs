@@ -34,7 +34,7 @@ use crate::failure::TEMPORARY;
 use crate::programs::{Codec, Programs};
 use crate::progress::Progress;
 
-/// The time between two looks at a running plan.
+/// The time between two checks of a running plan.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// How long all workers may be idle while a plan waits. After some errors, Ballista only logs them and does not go on.
@@ -46,7 +46,7 @@ const PLANNING_MAX: Duration = Duration::from_secs(300);
 /// The seconds for which the rows and the description of a finished plan are kept. The server reads them at once.
 const KEPT_S: u64 = 120;
 
-/// Ballista's words for a failure of a worker or of the network, and not of the plan. It reports errors only as text.
+/// The phrases in Ballista's errors that mean a worker or the network failed, not the plan. Its errors are only text.
 const OF_WORKERS: [&str; 5] =
     ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
 
@@ -65,7 +65,7 @@ impl Scheduler {
         let mut config = SchedulerConfig {
             external_host: host,
             bind_port: listener.local_addr()?.port(),
-            // A worker that pulls tasks reports only every five seconds while it is busy, and would be taken for lost.
+            // Tasks are pushed. A busy worker that pulls tasks reports only every five seconds, and would seem lost.
             scheduling_policy: TaskSchedulingPolicy::PushStaged,
             executor_timeout_seconds: LOST_AFTER_S,
             expire_dead_executor_interval_seconds: 1,
@@ -163,7 +163,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Notes the progress of a plan, and what its tasks say about the workers. Returns whether Ballista has run each
+    /// Updates the progress of a plan, and the statistics of its workers. Returns whether Ballista has run each
     /// task only once, or `None` if the plan has no stages yet.
     async fn look(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
         let note = |graph: &ExecutionGraphBox| {

@@ -55,7 +55,7 @@ impl Made {
     }
 }
 
-/// Removes a new file that is not yet part of the log. If that fails, the next opening of the log removes the file.
+/// Removes a new file that is not yet part of the log. If that fails, the file is removed when the log is next opened.
 fn discard(disk: &dyn Disk, beside: &Path) {
     let _ = disk.remove(beside);
 }

@@ -1,17 +1,17 @@
-//! The part of an index that finds a time or an offset. It takes a fifth of the index's memory or less, so the outlines
-//! of many more segments can be cached.
+//! An outline is a reduced copy of a segment's index, which can only look up a time or an offset. It takes at most a
+//! fifth of the index's memory, so the outlines of many more segments can be cached.
 
 use aklight_common::{Offset, RaftIndex};
 
 use super::{Block, SegmentIndex, Summary};
 
-/// The blocks of a sealed segment that begin at the start of a batch.
+/// The reduced index of a sealed segment: only the index blocks that begin at the start of a batch.
 pub(crate) struct Outline {
     pub summary: Summary,
     starts: Box<[Start]>,
 }
 
-/// A [`Block`] without its part, which would double the size.
+/// A [`Block`] without its field `part`, which would double the size of this struct.
 #[derive(Clone, Copy)]
 struct Start {
     position: u64,

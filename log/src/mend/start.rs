@@ -1,11 +1,12 @@
-//! Lets a damaged log begin later, if the other copies have purged the entries that it lacks.
+//! Moves the start of a damaged log forward. This is needed if the other replicas have purged the missing entries.
 //!
-//! The log takes over the purge mark of another copy, and the state at that entry as its checkpoint. Usually the log
-//! has the same entry at the mark, and keeps all entries after it.
+//! The log adopts the last purged entry (the purge mark) of another replica. The state at that entry becomes the log's
+//! checkpoint. Usually the log holds the same entry at the purge mark, and keeps all entries after it.
 //!
-//! Otherwise it is not known whether its next entries continue those of the other copy. The segments are then removed
-//! up to the one that holds the next entry. [`mend`] fills this hole, and compares the later segments with the other
-//! copy. After a crash between two steps, the log still has a hole before the mark, so the repair begins again.
+//! Otherwise the log's later entries may conflict with the other replica. The segments are then removed, up to and
+//! including the segment with the first entry after the mark. [`mend`] fills the resulting hole, and compares the later
+//! segments with the other replica. After a crash between two steps, entries before the mark are still missing, so the
+//! repair begins again.
 //!
 //! ```text
 //! note the log's end as acknowledged ─▶ remove the segments ─▶ write the checkpoint ─▶ write the purge mark
@@ -38,7 +39,7 @@ pub fn begin_after(
     }
     checkpoint::write(disk, dir, purged.index, state)
         .map_err(io_error("write", &checkpoint::path(dir)))?;
-    // The next opening removes the segments before the mark.
+    // The segments before the purge mark are removed when the log is next opened.
     let mark = &mut found.purge;
     let written = mark.write(&encode_point(Some(purged))).and_then(|()| mark.sync());
     written.map_err(io_error("write", &dir.join("purged")))
@@ -54,7 +55,7 @@ fn remove_across(
     // The entries after `purged` can never be committed if their term is lower than `purged.term`.
     let last = found.last.filter(|(term, index)| *term >= purged.term && *index > purged.index);
     let end = last.map(|(term, index)| Point { term, index, end_offset: found.end_offset });
-    // The other entries may have been acknowledged. The broker must not vote before it has them again.
+    // The entries up to `end` may have been acknowledged, so the broker must not vote until they are restored.
     note_end(dir, found, end.unwrap_or(purged))?;
     for old in &found.segments {
         if end.is_some() && old.first_index() > purged.index.next() {

@@ -67,8 +67,8 @@ impl Writer {
         begins_to_wait.then_some(Op::Wake)
     }
 
-    /// Returns whether an operation is quick enough to run in the caller's thread. A small append is, if it needs no
-    /// sync or if syncs are fast.
+    /// Returns whether an operation is quick enough to run in the caller's thread. A small append is quick enough if it
+    /// needs no sync or if syncs are fast.
     fn is_quick(&self, op: &Op) -> bool {
         let Op::Append { writes, .. } = op else { return matches!(op, Op::Wake) };
         let bytes_max = if self.shared.options.fsync != Fsync::Always {

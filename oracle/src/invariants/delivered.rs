@@ -24,7 +24,8 @@ struct Consumer {
 
 impl Consumer {
     fn wants(&self, history: &History, record: crate::RecordId) -> bool {
-        // A foreign record is never due. Its topic may begin with `$`, and `#` does not match such a topic.
+        // A record that the test harness did not send need not be delivered. Its topic may begin with `$`, and the
+        // pattern `#` does not match such a topic.
         let Some(sent) = history.record(record) else { return false };
         self.topics.as_ref().is_none_or(|topics| topics.contains(&sent.topic))
     }

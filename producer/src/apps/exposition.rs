@@ -1,14 +1,14 @@
 //! Parses the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
-//! OpenMetrics is read as well, without its exemplars. The time that a line may carry is ignored: all samples of a
-//! scrape get the time of the scrape.
+//! OpenMetrics is accepted as well, but its exemplars are ignored. A timestamp in a line is ignored too: all samples of
+//! a scrape get the time of the scrape.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 use aklight_common::series::Kind;
 
-/// One line with a value.
+/// A parsed line that holds a sample.
 #[derive(Debug, PartialEq)]
 pub struct Line<'a> {
     pub name: &'a str,
@@ -17,7 +17,7 @@ pub struct Line<'a> {
     pub value: f64,
 }
 
-/// Returns the lines with values. An error is the number of a line that is not valid, from 1.
+/// Returns the lines that hold samples. For an invalid line, the item is `Err` with the line's number, counted from 1.
 pub fn parse(text: &str) -> impl Iterator<Item = Result<Line<'_>, usize>> {
     let mut kinds = HashMap::new();
     (1..).zip(text.lines().map(str::trim)).filter_map(move |(number, line)| {
@@ -61,13 +61,13 @@ fn sample<'a>(line: &'a str, kinds: &HashMap<&str, &str>) -> Option<Line<'a>> {
     Some(Line { name, kind, labels, value: rest.split_whitespace().next()?.parse().ok()? })
 }
 
-/// Splits a name from what follows it.
+/// Splits `text` into the metric or label name at its beginning and the remaining text.
 fn word(text: &str) -> Option<(&str, &str)> {
     let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'))?;
     (end > 0).then(|| (&text[..end], text[end..].trim_start()))
 }
 
-/// Splits a label's value from what follows its closing quote.
+/// Returns the unescaped value of a label and the text after its closing quote. `text` begins after the opening quote.
 fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     let end = text.find(['"', '\\'])?;
     if text[end..].starts_with('"') {

@@ -6,10 +6,12 @@
 //!  the task for StatsD ─────┴──lines──► Apps ──► pipe ──► parent
 //! ```
 //!
-//! The process `app_collector` serves `--scrape` and `--statsd`, and exists only if one of them is given. The container
-//! collector has an [`Apps`] of its own for the containers with the label `aklight.scrape`, because it knows them.
+//! The process `app_collector` handles `--scrape` and `--statsd`, and exists only if one of them is given. Containers
+//! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
+//! containers. It has its own [`Apps`].
 //!
-//! Invariant: lines reach the parent at a limited rate. A burst would overflow the pipe, or be marked as late.
+//! Invariant: lines reach the parent process at a limited rate. A burst would overflow the pipe, or its samples would
+//! have to wait for the broker and be marked as late.
 
 mod exposition;
 mod scrape;
@@ -35,7 +37,7 @@ use crate::pipe::Lines;
 use crate::record::Record;
 pub use target::{Given, LABEL, Target};
 
-/// The parent gets at most this many records in each `PAUSE`: 20,000 a second.
+/// The maximum number of records that are sent to the parent process in each `PAUSE`. This makes 20,000 a second.
 const RECORDS_AT_ONCE: usize = 1_000;
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -48,7 +50,7 @@ pub struct Sources {
     pub targets: Vec<Target>,
     /// The time between two scrapes.
     pub every: Duration,
-    /// Where StatsD is received.
+    /// The UDP address on which StatsD metrics are received, if any.
     pub statsd: Option<SocketAddr>,
 }
 
@@ -57,17 +59,17 @@ pub struct Apps {
     outlet: Outlet,
     records: mpsc::Receiver<Vec<Record>>,
     every: Duration,
-    /// Created for the first target, so that a producer without one loads no certificates.
+    /// The HTTP client. It is created for the first target, so that a producer without targets loads no certificates.
     client: Option<reqwest::Client>,
-    /// The scraping of each target. It ends when its entry is dropped.
+    /// A guard for the scraping task of each target. Dropping the guard ends the task.
     scrapes: HashMap<Target, DropGuard>,
 }
 
-/// Where a task sends its samples.
+/// The rate-limited channel through which a task sends its samples to [`Apps`].
 #[derive(Clone)]
 struct Outlet {
     sender: mpsc::Sender<Vec<Record>>,
-    /// Held by the task that sends.
+    /// A lock that a task holds while it sends and then pauses, so that the rate limit applies to all tasks together.
     turn: Arc<Mutex<()>>,
     clock: SharedClock,
 }
@@ -82,7 +84,7 @@ fn exported(label: &str) -> &str {
 }
 
 impl Outlet {
-    /// Sends samples that were measured at `ts_ms`. Waits until their turn has come.
+    /// Sends samples that were measured at `ts_ms`. Waits as long as the rate limit requires.
     async fn send(&self, samples: &[(&Series, Option<f64>)], ts_ms: u64, every: Duration) {
         let interval_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
         for part in samples.chunks(RECORDS_AT_ONCE) {
@@ -99,7 +101,7 @@ impl Outlet {
 }
 
 impl Apps {
-    /// Creates an instance without targets. Each target will be scraped once in `every`.
+    /// Creates an instance without targets. `every` is the time between two scrapes of a target.
     #[must_use]
     pub fn new(clock: &SharedClock, every: Duration) -> Self {
         let (sender, records) = mpsc::channel(1);
@@ -107,7 +109,7 @@ impl Apps {
         Self { outlet, records, every, client: None, scrapes: HashMap::new() }
     }
 
-    /// Scrapes these targets from now on, and no others. The series of the others are marked as ended.
+    /// Replaces the set of scraped targets with `targets`. The series of a removed target are marked as ended.
     pub fn scrape(&mut self, targets: Vec<Target>) {
         self.scrapes.retain(|target, _| targets.contains(target));
         for target in targets {

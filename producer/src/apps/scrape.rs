@@ -1,4 +1,4 @@
-//! Scrapes one exporter again and again.
+//! Scrapes one exporter at a fixed interval.
 //!
 //! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a
 //! series that is missing from a scrape is marked as ended. `scrape_samples_refused` counts the lines that were left
@@ -20,14 +20,15 @@ use super::{Outlet, Target, exported};
 /// The maximum time of a scrape. It is the default of Prometheus.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The maximum size of an answer. [`PER_SOURCE_MAX`] series usually take a fifth of it.
+/// The maximum size of an answer. An answer with [`PER_SOURCE_MAX`] series usually has a fifth of this size.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// Further lines of an answer are not read, because containers are not measured meanwhile.
+/// The maximum number of lines that are parsed from an answer. There is a limit because parsing runs on the same thread
+/// as the measurement of containers, and delays that measurement.
 const LINES_MAX: usize = 2 * PER_SOURCE_MAX;
 
-/// A series counts towards the limit for this long after its last sample. Otherwise an exporter that invents new labels
-/// for each scrape would fill the brokers with topics.
+/// How long after its last sample a series still counts towards the limit [`PER_SOURCE_MAX`]. Without this period, an
+/// exporter that invents new labels for each scrape would fill the brokers with topics.
 const REMEMBERED_MS: u64 = 86_400_000;
 
 /// The state of one target.
@@ -42,7 +43,7 @@ struct Scraper {
 struct Known {
     series: Series,
     seen_ms: u64,
-    /// The value in the current scrape, and whether the previous scrape had one.
+    /// The value in the current scrape. `was_present` says whether the series had a value in the previous scrape.
     value: Option<f64>,
     was_present: bool,
 }
@@ -96,7 +97,7 @@ async fn fetch(client: &Client, target: &Target, wait: Duration) -> Result<Strin
 }
 
 impl Scraper {
-    /// Notes the values of a scrape.
+    /// Parses the answer to a scrape, and stores its values until `samples` is called.
     fn take(&mut self, answer: Result<String, String>, seconds: f64, now_ms: u64) {
         self.known.retain(|_, known| known.was_present || now_ms - known.seen_ms < REMEMBERED_MS);
         let (mut scraped, mut refused, mut problem) = (0, 0, answer.as_ref().err().cloned());
@@ -161,7 +162,7 @@ impl Scraper {
                 samples.push((&known.series, value));
             }
         }
-        // The series of one metric are then neighbours in the log, so a query reads less.
+        // Sorting puts the series of one metric next to each other in the broker's log, so a query reads less data.
         samples.sort_unstable_by_key(|(series, _)| series.topic());
         samples
     }
@@ -179,7 +180,7 @@ mod tests {
         Scraper { target, known: HashMap::new(), problem: None }
     }
 
-    /// Returns the names and the values of a scrape, without those about the scrape itself.
+    /// Returns the name and the value of each sample of a scrape, except for the `scrape_…` samples.
     fn scrape(scraper: &mut Scraper, answer: Result<&str, &str>, now_ms: u64) -> Vec<String> {
         scraper.take(answer.map(str::to_owned).map_err(str::to_owned), 0.0, now_ms);
         let show = |(series, value): (&Series, _)| {

@@ -8,8 +8,9 @@
 //! | `h`, `d` | `name_sum` and `name_count`, because their unit is not known |
 //! | `s` | the gauge `name`: the number of different values in the last second |
 //!
-//! The job is `statsd`, and the instance is the producer. Series that have changed are sent once a second, and all of
-//! them every 15 seconds. Lines that cannot be used are counted in `statsd_refused_lines_total`.
+//! Each series has the label `job="statsd"`, and its label `instance` is the producer's name. Series that have changed
+//! are sent once a second (a flush), and all series every 15 seconds. Lines that cannot be used are counted in
+//! `statsd_refused_lines_total`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::BuildHasher;
@@ -27,23 +28,23 @@ use super::{Outlet, exported};
 const FLUSH: Duration = Duration::from_secs(1);
 const FLUSHES_FOR_ALL: u32 = 15;
 
-/// A series ends after this many flushes without a line, which is a day.
+/// A series ends if it is not updated for this many flushes. There is one flush a second, so this is one day.
 const IDLE_FLUSHES_MAX: u32 = 86_400;
 
-/// The pause after the port could not be opened.
+/// The pause before the next attempt if the UDP port could not be opened.
 const BIND_PAUSE: Duration = Duration::from_secs(10);
 
-/// The bounds of the buckets of a timer, in seconds. They are the usual ones of Prometheus.
+/// The upper bounds of a timer's histogram buckets, in seconds. They are the default bounds of Prometheus.
 const BOUNDS: [&str; 12] =
     ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"];
 
-/// The maximum number of different values that all sets together count in one second.
+/// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
 const MEMBERS_MAX: usize = 100_000;
 
 struct Table {
     producer: String,
     cells: BTreeMap<String, Cell>,
-    /// The hashes of the topics and values that sets have had since the last flush.
+    /// The members that StatsD sets have received since the last flush. Each is a hash of the topic and the value.
     members: HashSet<u64>,
     flushes: u32,
     refused: u64,
@@ -53,7 +54,7 @@ struct Cell {
     series: Series,
     value: f64,
     is_set: bool,
-    /// The number of flushes since the last line.
+    /// The number of flushes since a StatsD line last updated this series.
     idle: u32,
 }
 
@@ -198,7 +199,7 @@ impl Table {
         }
     }
 
-    /// Returns the cell of a series, and notes that it changes.
+    /// Returns the state of a series, which is created if necessary, and marks the series as changed.
     fn cell(
         &mut self,
         name: &str,

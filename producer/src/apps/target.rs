@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use reqwest::Url;
 
-/// The label of a container that makes it a target. Its value is a port, and may go on with a path: `9100/metrics`.
+/// The label that marks a container for scraping. Its value is a port, optionally followed by a path: `9100/metrics`.
 pub const LABEL: &str = "aklight.scrape";
 
-/// The label `job` of a `--scrape` that names none.
+/// The value of the label `job` if `--scrape` gives only a URL.
 const JOB: &str = "exporter";
 
 /// An exporter, and the labels that its series get.
@@ -45,8 +45,8 @@ impl FromStr for Given {
 }
 
 impl Given {
-    /// Returns the target. An exporter on this machine is named after the producer, because every machine has a
-    /// localhost.
+    /// Returns the target. If the URL names the local machine, the label `instance` contains the producer's name
+    /// instead of the host, because `localhost` would be the same on every machine.
     #[must_use]
     pub fn target(self, producer: &str) -> Target {
         let Self { job, url } = self;
@@ -60,7 +60,7 @@ impl Given {
 }
 
 impl Target {
-    /// Names a job and an instance that two of these targets have.
+    /// If two of the targets have the same labels `job` and `instance`, returns these labels as a text for an error.
     #[must_use]
     pub fn ambiguous(targets: &[Self]) -> Option<String> {
         let mut sources = HashSet::new();
@@ -75,7 +75,8 @@ impl Target {
         Some((port.parse().ok()?, path))
     }
 
-    /// Returns the target that the value of [`LABEL`] names in the container at `address`, if the value is valid.
+    /// Returns the target for the container at `address`. `label` is the value of the container's [`LABEL`]. Returns
+    /// `None` if that value is invalid.
     #[must_use]
     pub fn of_container(
         label: &str,

@@ -15,8 +15,8 @@ const CHARS_MAX: usize = 1_000;
 
 const HEAD_BYTES: usize = 8;
 
-/// What precedes the token in a login link. AKLight's own containers print such links, and a link gives all rights.
-/// So the token must not reach a record, which every viewer can read.
+/// The text that precedes the token in a login link. AKLight's own containers print such links, and the token grants
+/// all permissions. So the token is removed from the output, because every viewer can read the resulting record.
 const LOGIN_MARK: &str = "#login=";
 
 /// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.

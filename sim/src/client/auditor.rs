@@ -141,7 +141,8 @@ async fn copy(
             all.extend(fetched.seen);
         }
     }
-    // Only a run with queues needs this. In other runs, the oracle sees the order in which the broker sent the records.
+    // A run with queues fetches twice, so the results must be merged. In other runs, the records stay unsorted, so that
+    // the oracle can check the order in which the broker sent them.
     if kit.has_queues {
         all.sort_by_key(|seen| seen.offset);
     }

@@ -112,8 +112,8 @@ impl Connection {
     }
 }
 
-/// Returns the record in a MESSAGE line, or `None` for other lines. The records of queues are foreign records for the
-/// oracle, because brokers write most of them.
+/// Returns the record in a MESSAGE line, or `None` for other lines. A record of a queue is identified by a checksum of
+/// its content (`RecordId::foreign`), because most such records are written by brokers and not by simulated clients.
 pub fn seen(reply: &Reply<'_>) -> Option<Seen> {
     let Reply::Message { topic, offset, partition, key, payload, .. } = reply else { return None };
     if topic.starts_with(TOPIC_PREFIX) {
@@ -195,7 +195,7 @@ impl Connection {
         let fetched = self.fetch("#", partition, offset, max, wait_ms).await?;
         if let Some(Fetched { seen, next: Some(next) }) = &fetched
             && (seen.len() as u64) < max
-            // An answer with records also ends before a gap, and retention makes gaps in a run with queues.
+            // In a run with queues, retention makes gaps, and a non-empty answer may end at a gap instead of the end.
             && (seen.is_empty() || !kit.has_queues)
             && asked.is_answered_soon(kit)
         {

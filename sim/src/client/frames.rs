@@ -14,11 +14,11 @@ use crate::gates::Protocol;
 pub enum Stop {
     /// The connection is lost, or its broker has a problem.
     Lost,
-    /// A broker has broken a promise.
+    /// A broker has violated a guarantee. The string describes the violation.
     Broken(String),
 }
 
-/// Returns [`Stop::Broken`] unless a promise holds.
+/// Returns [`Stop::Broken`] with the text from `complaint` if `holds` is false.
 pub fn expect(holds: bool, complaint: impl FnOnce() -> String) -> Result<(), Stop> {
     if holds { Ok(()) } else { Err(Stop::Broken(complaint())) }
 }
@@ -30,7 +30,7 @@ pub struct Frames {
     pub number: u32,
 }
 
-/// Calls `converse` with one connection after another, until it has finished or has a complaint.
+/// Calls `converse` with one new connection after another, until it returns `Ok(true)` or reports a violation.
 pub async fn keep_conversing(
     kit: &mut Kit,
     protocol: Protocol,
@@ -64,7 +64,7 @@ impl Frames {
             .ok_or(Stop::Lost)
     }
 
-    /// Returns the next frame. `length` tells its length from its first bytes.
+    /// Returns the next frame. The function `length` computes the length of a frame from its first bytes.
     pub async fn next(
         &mut self,
         length: fn(&[u8]) -> io::Result<Option<usize>>,

@@ -1,7 +1,7 @@
 //! A simulated Kafka client. It is an idempotent producer with several batches in flight, and reads its topic back.
 //!
-//! The oracle checks that its records are stored once, where the answers say. The client itself checks that they are
-//! read in their order, and that a committed offset is not lost.
+//! The test oracle checks that each record is stored once, at the acknowledged offset. The client itself checks that it
+//! reads the records in the order in which it sent them, and that a committed offset is not lost.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -15,10 +15,10 @@ use super::frames::{Frames, Stop, expect, keep_conversing};
 use super::{Kit, number_in};
 use crate::gates::Protocol;
 
-/// The topic, by its number and in Kafka's spelling.
+/// The topic's number in the simulation, and its name in Kafka's protocol.
 const TOPIC: (u16, &str) = (3, "t.3");
 
-/// The keys of the requests that the client sends.
+/// The API keys of the Kafka requests that the client sends.
 const PRODUCE: i16 = 0;
 const FETCH: i16 = 1;
 const OFFSET_COMMIT: i16 = 8;
@@ -73,7 +73,7 @@ impl Client {
         frames.send(&out.finish().unwrap_or_default()).await
     }
 
-    /// Reads the answer to such a request. `read` gets the fields after the partition's number.
+    /// Reads the answer to a request that `ask` sent. `read` decodes the fields after the partition's number.
     async fn answer<T>(
         frames: &mut Frames,
         head_bytes: usize,
@@ -124,7 +124,7 @@ impl Client {
         }
         while let Some((sequence, records)) = self.unacknowledged.front() {
             let (code, first) = Self::answer(frames, 0, |r| r.i16().zip(r.i64())).await?;
-            // A client gives up if the oldest batch in flight is out of order.
+            // A real client gives up if its oldest batch in flight is refused as out of order (error code 45).
             expect(code != 45, || {
                 format!("Kafka: the batch with the sequence {sequence} is refused as out of order")
             })?;
@@ -181,7 +181,7 @@ impl Client {
         Ok(())
     }
 
-    /// Asks for the committed offset, and commits the position. Only the coordinator accepts that.
+    /// Fetches the committed offset, then commits the current position. Only the group's coordinator accepts a commit.
     async fn commit(&mut self, frames: &mut Frames) -> Result<(), Stop> {
         let group = format!("g{}", self.partition);
         self.ask(frames, (OFFSET_FETCH, 1), |out| out.string(&group), |out| out).await?;

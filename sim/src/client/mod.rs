@@ -78,7 +78,7 @@ pub struct Progress {
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, Delivered>>,
-    /// The promises of Kafka and MQTT that clients have seen broken. The oracle does not know these protocols.
+    /// The violations of Kafka and MQTT guarantees that clients have found. The oracle does not know these protocols.
     pub complaints: Mutex<Vec<String>>,
 }
 

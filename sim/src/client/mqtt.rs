@@ -20,7 +20,7 @@ const TOPIC: u16 = 2;
 const CONNECT_PACKET: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01m";
 const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 
-/// The number of messages in flight. Their packet identifiers are used again at once.
+/// The number of messages in flight. A packet identifier is reused as soon as it is free.
 const FLIGHTS_MAX: u16 = 6;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ struct Client {
     is_subscribed: bool,
     /// The messages in flight by packet identifier, each with whether the broker has answered PUBREC.
     sent: BTreeMap<u16, (RecordId, bool)>,
-    /// The packet identifiers of the broker's messages that it has not released.
+    /// The packet identifiers of received messages for which the broker has not yet sent PUBREL.
     received: BTreeSet<u16>,
     /// The messages that were sent and not received yet, in their order.
     unread: VecDeque<RecordId>,

@@ -14,7 +14,7 @@ use super::{Kit, Queue, key_name};
 /// The number of groups in a queue. There are few, so that messages often wait for their group.
 const GROUPS: u64 = 6;
 
-/// The longest delay. Retention deletes the first record of a message that is delayed so long.
+/// The longest delay of a message. It is long enough that retention deletes the message's original record meanwhile.
 const DELAY_MS_MAX: u64 = 12_000;
 
 /// A message that is not acknowledged yet.
@@ -79,7 +79,7 @@ impl Run {
         let dice = &mut self.kit.dice;
         let group = if dice.once_in(2) { 0 } else { dice.between(1, GROUPS) };
         let group = u32::try_from(group).unwrap_or(0);
-        // A delayed message holds up its group, so long delays are left to messages without a group.
+        // A delayed message blocks its group, so only messages without a group get long delays.
         let longest_ms = if group == 0 { DELAY_MS_MAX } else { DELAY_MS_MAX / 10 };
         let delay_ms = dice.once_in(12).then(|| dice.between(1, longest_ms));
         let (queue, attempts_max) = (self.queue.number, self.queue.attempts);

@@ -18,7 +18,7 @@ use super::{Kit, Queue, Stage, number_in};
 /// Every message whose number is a multiple of this is a poison message.
 const POISON_EVERY: u64 = 7;
 
-/// The range of visibility timeouts, in milliseconds. Some pass during an election, and others outlast it.
+/// The range of visibility timeouts, in milliseconds. Some timeouts end during an election, and others last longer.
 const HOLD_MS: (u64, u64) = (200, 6000);
 
 /// The settings of a worker.
@@ -53,7 +53,7 @@ struct Run {
 pub async fn work(worker: Worker, kit: Kit) {
     let queue = if worker.is_dead { worker.queue.dead } else { worker.queue.name };
     let mut run = Run { worker, queue, kit, jobs: Vec::new(), done: Vec::new() };
-    // Dead letters often wait until the load ends. Retention must keep them for all that time.
+    // The worker for dead letters often starts only when the load ends, to test that retention keeps them until then.
     while worker.is_dead && !run.kit.is_draining() && !run.kit.dice.once_in(30) {
         run.kit.pause_ms(1000, 1000).await;
     }
@@ -140,7 +140,7 @@ impl Run {
         self.jobs.push(Job { due_us, ..job });
     }
 
-    /// Decides what becomes of a message on which the worker has worked.
+    /// Decides at random whether to finish a message, return it, extend its timeout or forget it.
     async fn act(&mut self, connection: &mut Connection, job: Job) -> Result<(), Lost> {
         let Job { task, hold_ms, .. } = job;
         let (queue, receipt, at_us) = (self.queue, receipt(task), self.kit.teller.now_us());
@@ -166,7 +166,7 @@ impl Run {
         Ok(())
     }
 
-    /// Sends a DONE for each finished message, all at once. Those without a clear answer stay in `done`.
+    /// Sends a DONE for each finished message, all at once. Messages whose result is unknown stay in `done`.
     async fn finish(&mut self, connection: &mut Connection) -> Result<(), Lost> {
         let (tasks, at_us) = (self.done.clone(), self.kit.teller.now_us());
         let mut commands = Vec::new();
@@ -213,7 +213,8 @@ impl Run {
         }
     }
 
-    /// Pauses after an error. Usually the worker keeps its connection, and with it its messages, through an election.
+    /// Pauses after an error. The worker usually keeps its connection, so that it holds its messages during an
+    /// election.
     async fn after_error(&mut self) -> Result<(), Lost> {
         self.kit.pause_ms(10, 100).await;
         if self.kit.dice.once_in(4) { Err(Lost) } else { Ok(()) }

@@ -13,8 +13,8 @@ use tokio::sync::{oneshot, watch};
 use super::World;
 use crate::client::{self, Progress, QUEUES, Stage, Worker};
 
-/// How long the workers may take to empty the queues after the load, in microseconds. It allows for the longest delay,
-/// for several visibility timeouts in a row, and for a client that waits in vain. It leaves time for the audit.
+/// How long the workers may take to empty the queues after the load, in microseconds. The limit allows for the longest
+/// delay, several visibility timeouts in a row, and a client's request that times out. It leaves time for the audit.
 const EMPTY_US_MAX: u64 = 60_000_000;
 
 /// The interval between two requests for the queues' counts, in microseconds.
@@ -49,13 +49,15 @@ impl World {
         Ok(true)
     }
 
-    /// Waits until all messages are finished and the brokers count them so. Returns what is wrong with the counts.
+    /// Waits until both clients and brokers count all messages as finished. On a timeout, returns a text with the
+    /// counts.
     pub(super) fn empty_queues(&mut self) -> std::io::Result<Option<String>> {
         let until_us = self.now_us() + EMPTY_US_MAX;
         let (mut before, mut views) = (None, None);
         while self.now_us() < until_us {
             views = self.ask(|access| async move { access.queues().await })?;
-            // Two answers must agree. One can miss a moving message, because partitions are asked at different moments.
+            // Two consecutive answers must agree. A single answer can miss a message that moves between partitions,
+            // because the partitions are asked at different moments.
             if views == before && views.as_ref().is_some_and(|views| self.are_empty(views)) {
                 return Ok(None);
             }

@@ -22,7 +22,7 @@ impl Store {
     /// Admits a client that presents a key, a token or a session. A refusal is recorded in the audit log.
     ///
     /// # Errors
-    /// When the broker is closed and the credential is not valid.
+    /// When the broker requires a login and the credential is not valid.
     pub async fn admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
         if !matches!(attempt.credential, Credential::None) {
             if let Ok(caller) = self.gate.try_admit(attempt) {
@@ -33,8 +33,8 @@ impl Store {
         self.gate.admit(attempt)
     }
 
-    /// Gives the gate the accounts at the end of the start. A closed broker first catches up with its metadata, because
-    /// its checkpoint may hold accounts that were deleted since.
+    /// Passes the accounts to the gate, which admits clients, at the end of startup. A broker that requires a login
+    /// first catches up with the metadata, because its checkpoint may hold accounts that have since been deleted.
     pub(crate) async fn connect_gate(&self) {
         if !self.gate.is_open() {
             self.glance_at_accounts().await;
@@ -221,7 +221,8 @@ impl Access {
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
         let Store { sessions, .. } = &*self.store;
         control::allow_accounts(&self.store).await?;
-        // The entry is made first. A change may take effect although the client has left, or the wait for it ends.
+        // The audit entry is made first, because the change may take effect even if the client leaves or the write
+        // times out.
         self.caller.record(action);
         sessions.write(&MetaCommand::Accounts(change.clone())).await?;
         if !sessions.metadata().has_applied(&change) {

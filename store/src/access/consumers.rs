@@ -1,4 +1,4 @@
-//! Registers consumers, processes their acknowledgements, lists them, and sets them back.
+//! Registers consumers, processes their acknowledgements, lists them, and rewinds their positions.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::store::Store;
 use crate::writer::SETTLED_WAIT;
 
 /// The maximum number of persistent consumers that an account may have without the right `consumer`. Without this
-/// limit, any account could take all places of the cluster.
+/// limit, any account could use up the cluster's whole limit of consumers.
 const OWN_CONSUMERS_MAX: usize = 16;
 
 /// A consumer that is registered on a connection.
@@ -59,8 +59,8 @@ impl Access {
         ConsumerView { id, positions, lag }
     }
 
-    /// Sets a persistent consumer back to the first records that were received at or after `time_us` (microseconds
-    /// since the Unix epoch). A position that is earlier already stays.
+    /// Rewinds a persistent consumer to the first records that were received at or after `time_us` (microseconds since
+    /// the Unix epoch). A position that is already earlier is not changed.
     ///
     /// # Errors
     /// When the caller may not use the id, the consumer is unknown or connected, or the change cannot be stored.

@@ -86,7 +86,7 @@ impl Access {
         writer::check_producer(&self.caller, id)
     }
 
-    /// Returns a producer id that the caller may use without a right. `name` must be a valid id of at most 60 bytes.
+    /// Returns a producer id that the caller may use without any right. `name` must be a valid id of at most 60 bytes.
     #[must_use]
     pub fn own_producer(&self, name: std::fmt::Arguments<'_>) -> String {
         format!("{}:{name}", self.caller.name())
@@ -115,7 +115,8 @@ impl Access {
         Ok(())
     }
 
-    /// Records a change in the audit log. An open broker records none, because it does not know who makes it.
+    /// Records a change in the audit log. A broker that requires no login records nothing, because the author of the
+    /// change is unknown.
     fn record(&self, action: &str) {
         if self.caller.account_name().is_some() {
             self.caller.record(action);
@@ -157,7 +158,7 @@ impl Access {
         self.write_to(None, Record::new(topic, key, payload)).await
     }
 
-    /// Stores records, whose topics must be valid. Returns where each is, once a majority has all of them on disk.
+    /// Stores records, whose topics must be valid. Returns their positions once a majority has all of them on disk.
     ///
     /// # Errors
     /// When it is not certain that all are stored. The records of some partitions may be stored even then.
@@ -243,8 +244,8 @@ impl Access {
         self.store.sessions.group().log().bounds().last.map_or(0, |(term, _)| term.0)
     }
 
-    /// Whether a majority of the voting brokers has answered this one within the last seconds. If not, its copies may
-    /// be outdated.
+    /// Whether a majority of the voting brokers has answered this broker within the last few seconds. If not, this
+    /// broker's copies of the logs may be outdated.
     #[must_use]
     pub fn hears_majority(&self) -> bool {
         let voters = self.store.sessions.group().voters();

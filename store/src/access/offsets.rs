@@ -13,19 +13,20 @@ use crate::partition::topics::TopicStats;
 use crate::read::scan::TopicFilter;
 use crate::read::{Sink, reader, span};
 
-/// The offsets between which a partition holds the records of some topics. All are 0 if it holds none.
+/// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has no such
+/// record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extent {
     /// No record lies before this offset.
     pub start: Offset,
     /// The offset after the last record.
     pub end: Offset,
-    /// A reader that continues before this offset has missed a record, which retention has deleted.
+    /// A reader that resumes before this offset has missed a record that retention has deleted.
     pub lost_before: Offset,
 }
 
 impl Access {
-    /// Returns where a partition holds the topics that match a pattern and may be read.
+    /// Returns the range of offsets in which a partition holds the readable topics that match a pattern.
     ///
     /// # Errors
     /// When the caller may read none of these topics, or there is no such partition.
@@ -53,7 +54,7 @@ impl Access {
     }
 
     /// Returns the offset of a partition's first record that was received at or after `time_us` (microseconds since the
-    /// Unix epoch), or its end.
+    /// Unix epoch). Returns the partition's end offset if there is no such record.
     ///
     /// # Errors
     /// When there is no such partition.
@@ -62,7 +63,7 @@ impl Access {
     }
 
     /// Passes a partition's wanted records to `take`, from an offset on, until `take` returns false. Returns the offset
-    /// of the record that it has refused, or else the end of the partition. Deleted records are skipped.
+    /// of the record that `take` refused, or else the end of the partition. Deleted records are skipped.
     ///
     /// # Errors
     /// When there is no such partition, or it cannot be read.
@@ -124,7 +125,8 @@ impl Access {
     }
 
     /// Returns the retained records that match a pattern and were first stored before `ends` (an offset for each
-    /// partition). Each is its partition, that first offset, and its present offset for [`Self::read_at`].
+    /// partition). Each item holds the record's partition, its original offset, and its current offset, which
+    /// [`Self::read_at`] takes.
     #[must_use]
     pub fn retained(
         &self,

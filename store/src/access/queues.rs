@@ -1,4 +1,4 @@
-//! What a client may do with queues.
+//! The operations on queues that a client can request, and the rights that each one needs.
 //!
 //! | to | a caller needs |
 //! |---|---|
@@ -31,13 +31,13 @@ use crate::read::barrier::{self, GLANCE_WAIT, READ_WAIT};
 use crate::sessions::LEVEL_QUEUES;
 use crate::writer;
 
-/// How often a change of settings is tried while other clients change them too.
+/// The maximum number of attempts to change a queue's settings while other clients change them too.
 const CHANGES_MAX: usize = 16;
 
-/// How a refusal and the audit log name a request for messages.
+/// The verb that describes a request for messages in error messages and in the audit log.
 const RECEIVE_VERB: &str = "receive from";
 
-/// The usual length of a full answer to a worker, as `Offers` limits it.
+/// The approximate maximum size of an answer to a worker, in bytes. `Offers` enforces this limit.
 const ANSWER_BYTES: u64 = 4 << 20;
 
 /// A message that a client sends.
@@ -47,11 +47,11 @@ pub struct Message<'a> {
     pub group: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],
-    /// The headers: attributes, and those of [`header`](aklight_common::queue::header).
+    /// The headers: the message's attributes, and the headers defined in [`header`](aklight_common::queue::header).
     pub extras: Extras<'a>,
 }
 
-/// One queue, on behalf of one client. The queue need not exist.
+/// The handle through which one client uses one queue. The queue need not exist.
 #[derive(Clone)]
 pub struct Queue {
     access: Access,
@@ -133,7 +133,7 @@ impl Queue {
         self.check(verb, |rights, name| rights.may_work(name.as_str()))
     }
 
-    /// Looks at the queue in this broker's copy.
+    /// Calls `look` with this broker's copy of the queue. Returns `None` if the queue does not exist there.
     fn look<T>(
         &self,
         look: impl FnOnce(&aklight_queue::Queue) -> T,
@@ -141,7 +141,7 @@ impl Queue {
         Ok(self.partition()?.desk.table().get(self.name.as_str()).map(look))
     }
 
-    /// Waits until this broker's copy has all that the leader has committed.
+    /// Waits until this broker's copy of the partition has every record that the leader has committed.
     async fn catch_up(&self) -> Result<(), StoreError> {
         let caught_up = self.partition()?.group().barrier(READ_WAIT).await;
         caught_up.map_err(|error| StoreError::Unavailable(format!("{error}: try again")))
@@ -163,7 +163,7 @@ impl Queue {
         Ok(queues::ask(self.partition()?, request, None).await?.written)
     }
 
-    /// Writes a fact that changes the queue as a whole. The caller's next request to this broker sees the change.
+    /// Writes a fact (a state change) about the whole queue. The caller's next request to this broker sees the change.
     async fn manage(&self, fact: Fact) -> Result<Written, StoreError> {
         let written = self.write(fact).await?;
         // A failure to catch up is ignored, because the change is already committed.
@@ -172,14 +172,14 @@ impl Queue {
     }
 
     fn record(&self, verb: &str) {
-        // Nothing is recorded for an anonymous caller, which is one that an open broker admitted without a login.
+        // Nothing is recorded for an anonymous caller, which exists only on a broker that requires no login.
         if self.access.caller.account_name().is_some() {
             self.access.caller.record(&format!("{verb} queue {}", self.name));
         }
     }
 
-    /// Returns the settings in this broker's copy, or `None` if there is no such queue. The leader is asked only in
-    /// that case, so a change at another broker can show some milliseconds late.
+    /// Returns the settings from this broker's copy, or `None` if there is no such queue. The leader is asked only if
+    /// the copy lacks the queue, so a change made at another broker can appear some milliseconds late.
     ///
     /// # Errors
     /// When the caller may not see the queue, or it is not known whether the queue exists.
@@ -261,7 +261,7 @@ impl Queue {
         self.clear("delete", Fact::Delete {}).await
     }
 
-    /// Removes all messages, also those that workers hold.
+    /// Removes all messages, including those that workers are processing.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::delete`].
@@ -312,7 +312,7 @@ impl Queue {
     /// Returns the id of the message that first used the deduplication id of the record at `offset`.
     async fn first_with(&self, dedup: &[u8], offset: Offset) -> Result<u64, StoreError> {
         let partition = self.partition()?;
-        // If this copy stays behind, the record's own offset is the best answer that there is.
+        // If this broker's copy does not catch up in time, the record's own offset may be returned as a fallback.
         let _ = timeout(GLANCE_WAIT, partition.reach(Offset(offset.0 + 1))).await;
         Ok(partition.desk.table().first_with(&self.name, dedup).unwrap_or(offset.0))
     }
@@ -341,8 +341,8 @@ impl Queue {
         Ok((average * counts.waiting.min(wanted.max.into())).min(ANSWER_BYTES) as usize)
     }
 
-    /// Hands out messages, after their `take` is durable on a majority. A queue that does not exist counts as empty.
-    /// The future may be dropped.
+    /// Hands out messages to a worker, once a majority has stored the record of this delivery (`take`). A queue that
+    /// does not exist counts as empty. The future may be dropped.
     ///
     /// # Errors
     /// When the caller lacks the right, a value is out of its range, or no leader answers.
@@ -371,17 +371,17 @@ impl Queue {
         self.check_work(RECEIVE_VERB).map(|()| tasks)
     }
 
-    /// Finishes messages. Returns for each receipt whether all of its messages have left the queue. That is not so for
-    /// a message that has become a dead letter, or was never handed out that often.
+    /// Marks messages as done. Returns for each receipt whether all of its messages have left the queue. The result is
+    /// false if a message has become a dead letter, or has not yet reached the attempt that the receipt names.
     ///
     /// # Errors
-    /// When the caller lacks the right, or it is not certain that the fact is stored. The call may be repeated.
+    /// When the caller lacks the right, or it is not certain that the change is stored. The call may be repeated.
     pub async fn done(&self, receipts: &[Receipt]) -> Result<Vec<bool>, StoreError> {
         self.settle(receipts, Fact::Done).await
     }
 
-    /// Returns messages to the queue, where they wait for `delay_ms`. Returns for each receipt whether it was still
-    /// that of the latest attempt.
+    /// Puts messages back into the queue, where they wait for `delay_ms`. Returns for each receipt whether it still
+    /// belonged to the latest delivery attempt.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::done`], and when the delay is too long.
@@ -402,7 +402,7 @@ impl Queue {
     }
 
     /// Sets the visibility timeout of messages to `hold_ms` from now. Returns for each receipt whether its messages
-    /// were still in hand.
+    /// were still held by the worker.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::done`], and when the timeout is too long.
@@ -445,8 +445,8 @@ impl Queue {
         Ok(confirmed)
     }
 
-    /// Moves the messages that no worker holds to the queue `to`, or each to the queue that it came from. Returns how
-    /// many began to move.
+    /// Moves the messages that no worker holds to the queue `to`. Without `to`, each message goes to the queue that it
+    /// came from. Returns the number of messages whose move has started.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be repeated.
@@ -470,8 +470,8 @@ impl Queue {
     }
 }
 
-/// Returns how many of the receipts go into one fact, at least one. Every copy of the partition looks at each message
-/// that a fact names, and applies nothing else meanwhile.
+/// Returns how many of the receipts fit into one [`Fact`], at least one. The size is limited because every replica
+/// visits each message that a fact names, and applies no other record meanwhile.
 fn in_one_fact(receipts: &[Receipt]) -> usize {
     let mut messages = 0;
     let fits = |receipt: &&Receipt| {

@@ -295,8 +295,8 @@ impl Spans<'_> {
         Ok(whole)
     }
 
-    /// Like [`Self::read`], but each partition is read only until each of its topics has had a record, or for
-    /// `round_us` after its first one.
+    /// Like [`Self::read`], but stops in each partition once a record of every wanted topic was read, or at `round_us`
+    /// microseconds after the first record that was read.
     ///
     /// # Errors
     /// When the disk does not answer.

@@ -1,4 +1,4 @@
-//! What the doors for metrics need to write and to query many topics that they know by name.
+//! Operations that the protocol servers for metrics use to write and query many topics by their exact names.
 
 use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
@@ -20,8 +20,8 @@ impl Access {
         behind.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
-    /// Passes the newest record of each of these topics to `sink`, with the topic's place in the list. So a writer can
-    /// recognize a repeat. It needs only the right to write, so the caller must not show the records to its client.
+    /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. A writer uses it
+    /// to detect duplicates. Only the right to write is checked, so the records must not be shown to the client.
     ///
     /// # Errors
     /// When the caller may not write one of the topics, or the disk does not answer.
@@ -37,7 +37,7 @@ impl Access {
         show_named(&self.store.partitions, topics, sink)
     }
 
-    /// Returns the number of series in the log, or of those of one source (`job/instance`).
+    /// Returns the number of time series in the log. If `source` (`job/instance`) is given, only its series count.
     #[must_use]
     pub fn series_count(&self, source: Option<&str>) -> usize {
         let pattern = format!("{}{}/#", series::PREFIX, source.unwrap_or("+"));
@@ -56,8 +56,8 @@ impl Access {
         Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
     }
 
-    /// Passes to `sink` the hours since `from_ms` whose samples retention has deleted, for each of these topics that
-    /// the caller may read.
+    /// Passes to `sink` the hourly summaries of the samples since `from_ms` that retention has deleted. Topics that the
+    /// caller may not read are left out.
     ///
     /// # Errors
     /// When the caller's credential was revoked, or the disk does not answer.

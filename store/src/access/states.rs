@@ -1,7 +1,7 @@
 //! Saves the state of clients in the metadata, for protocols that need more than the positions of a consumer.
 //!
-//! A door chooses the `kind` of a state, which must not contain a slash. A state belongs either to the caller's account
-//! or to a consumer id. The key is `kind/account/name` or `kind//id`.
+//! The protocol server chooses the `kind` of a state, which must not contain a slash. A state belongs either to the
+//! caller's account or to a consumer id. The key is `kind/account/name` or `kind//id`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,8 @@ pub struct StateWatch {
     receiver: Option<watch::Receiver<()>>,
 }
 
-/// A connection that may hold states. When it is dropped, the broker releases those that it still holds.
+/// Represents a connection that may hold saved states. After this value is dropped, the broker releases the states that
+/// the connection still holds.
 pub struct Holding {
     store: Arc<Store>,
     /// The value for [`ClientState::holder`].
@@ -50,8 +51,8 @@ fn may_see(rights: &Rights, consumer: &str) -> bool {
 }
 
 impl Access {
-    /// Makes sure that every broker of the cluster knows saved states, retained records and gapless producers. This
-    /// includes [`Self::allow_headers`].
+    /// Makes sure that every broker of the cluster supports saved states, retained records, and producers that may not
+    /// skip sequence numbers. This includes [`Self::allow_headers`].
     ///
     /// # Errors
     /// When a broker runs an older release.
@@ -121,8 +122,8 @@ impl Access {
         Holding { store: self.store.clone(), holder }
     }
 
-    /// Creates a will from a record, whose topic must be valid. The right is checked only now, so the will is stored
-    /// even if the connection ends because its key was deleted.
+    /// Creates a will: a record that is stored when the client is gone. Its topic must be valid. The right to write is
+    /// checked only now, so the will is stored even if the connection ends because the client's key was deleted.
     ///
     /// # Errors
     /// When the caller may not write to the topic, or a message for a queue has a header that clients may not set.
@@ -185,7 +186,7 @@ impl Saved {
         }
     }
 
-    /// Sets the fields that belong to the store.
+    /// Fills in the fields that the store maintains: time, version, account and size.
     fn completed(&self, state: ClientState) -> Result<Arc<ClientState>, StoreError> {
         let mut state = ClientState {
             since_ms: self.access.now_us() / 1000,

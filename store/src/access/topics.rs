@@ -1,8 +1,8 @@
-//! Topics as things that can be created, listed and deleted, and the positions from which a reader follows them.
+//! Creates, lists and deletes topics, and finds the positions at which a reader starts.
 //!
-//! The log knows a topic only by its records. The registry in the metadata (`sessions/topics.rs`) adds the created
-//! topics and subtracts the deleted records. Only the methods of this file look at it. All other reads show the log as
-//! it is.
+//! The log knows a topic only by its records. The registry in the metadata (`sessions/topics.rs`) also lists the topics
+//! that were created, and marks records as deleted. Only the methods of this file use the registry. All other reads
+//! show the log as it is.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ impl Access {
         };
         for (id, offset) in named {
             let end = partitions.find(id)?.end();
-            // Only an up-to-date broker refuses an offset beyond the end. Another may not have received it yet.
+            // Only an up-to-date broker refuses an offset beyond the end. A lagging one may just lack the record.
             if is_current && offset > end {
                 return Err(StoreError::OutOfRange(format!(
                     "partition {id} has no offset {offset} yet: the next to be written is {end}"
@@ -77,7 +77,7 @@ impl Access {
         self.store.sessions.metadata().topics(|topics| topics.deleted_before(topic, partition))
     }
 
-    /// Like [`Self::topics`], but with the created topics and without the deleted records.
+    /// Like [`Self::topics`], but includes created topics that have no records, and does not count deleted records.
     ///
     /// # Errors
     /// When the caller may read none of these topics.

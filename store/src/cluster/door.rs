@@ -127,7 +127,7 @@ impl Door {
         })
     }
 
-    /// Returns what this broker knows of the cluster, for a broker that wants to join it.
+    /// Returns this broker's information about the cluster, for a broker that wants to join.
     fn known(&self) -> Known {
         let rooms = self.rooms.read();
         Known {

@@ -68,7 +68,7 @@ pub(super) struct Form {
 /// A request to form a cluster, and the channel for the answer.
 pub(super) type Wish = (Form, oneshot::Sender<Result<(), String>>);
 
-/// What this broker knows of the cluster.
+/// This broker's information about the cluster.
 pub(super) struct Known {
     /// The cluster to which this broker belongs; empty if it belongs to none.
     pub(super) cluster: String,

@@ -43,8 +43,8 @@ const FETCH_BYTES: usize = 32 << 20;
 /// thousands of damaged ranges would get no repair until the entries for all ranges were fetched.
 const HOLES_MAX: usize = 1000;
 
-/// How long a repair waits for brokers that do not answer, if those that answer have purged the lost entries. A broker
-/// that is restarting may keep more records than they do.
+/// How long a repair waits for brokers that do not answer, if all answering brokers have purged the lost entries. A
+/// broker that is only restarting may still have these entries.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// How often a broker that cannot repair its log reports what it waits for.
@@ -153,8 +153,9 @@ impl Mender<'_> {
         }
     }
 
-    /// Purges this log as far as the other broker that has purged least, if all have purged the first wanted entry.
-    /// Returns whether it did. Brokers that do not answer or lag are left out unless `needs_all` is set.
+    /// If all other brokers have purged the first wanted entry, purges this log too, as far as the broker that has
+    /// purged the least. Returns whether the log was purged. Brokers that lag or do not answer are ignored, unless
+    /// `needs_all` is set.
     async fn skip_purged(
         &self,
         id: GroupId,
@@ -181,7 +182,8 @@ impl Mender<'_> {
         Ok(true)
     }
 
-    /// Returns a snapshot of `peer` with its last entry, or `None` if `peer` still has the first wanted entry.
+    /// Returns the last entry that the snapshot of `peer` covers, and the snapshot. Returns `None` if `peer` still has
+    /// the first wanted entry.
     async fn snapshot_of(
         &self,
         peer: BrokerId,

@@ -1,5 +1,5 @@
 //! Deletes the positions of persistent consumers: when a user requests it, or when they have expired
-//! (`sessions/expiry.rs`). Also sets positions back. The positions of a connected consumer are not changed.
+//! (`sessions/expiry.rs`). Also rewinds positions. The positions of a connected consumer are not changed.
 
 use std::sync::Arc;
 

@@ -43,7 +43,8 @@ pub async fn allow_queues(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_QUEUES).await
 }
 
-/// Raises the cluster's format level so that it keeps saved states, retained records and gapless sequences.
+/// Raises the cluster's format level so that it may have saved states, retained records, and producers that must not
+/// skip sequence numbers.
 ///
 /// # Errors
 /// Fails in the same cases as [`raise`].

@@ -1,8 +1,9 @@
-//! Moves messages to other queues: dead letters, and messages that a person sends back with `redrive`.
+//! Moves messages to other queues: dead letters, and messages that a user sends back with `redrive`.
 //!
-//! A move has three steps. The fact `move` gives each message a sequence, and no worker gets it from then on. The
-//! message is then written to its new queue with that sequence, as by PRODUCE_ONCE. Last, the fact `remove` ends it in
-//! its old queue. A new leader repeats the second step, and the sequence keeps the message from arriving twice.
+//! A move has three steps. First, the fact `move` (a record of a state change) gives each message a sequence number,
+//! and workers no longer get the message. Second, the message is written to its new queue with that sequence number, as
+//! with PRODUCE_ONCE. Third, the fact `remove` deletes the message from its old queue. A new leader repeats the second
+//! step, and the sequence number keeps the message from being stored twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::{MOVER_PREFIX, Writer};
 
-/// About this many bytes are moved at a time. These are at most 4,096 messages, and a partition remembers twice as many
-/// sequences of a producer.
+/// About this many bytes are moved at a time, which is at most 4,096 messages. A partition remembers twice as many
+/// sequence numbers of a producer, so it recognizes a repeated move.
 const BYTES: u64 = 256 << 10;
 
 /// The pause after a move has failed, for example because the new queue is full.
@@ -77,7 +78,7 @@ async fn move_some(
     let mut writer = Writer::new(store.clone(), None);
     let (mut messages, mut added) = (Vec::new(), Ok(()));
     let reading = queues::read(partition, queue, pieces, |piece, id, record| {
-        // Sequences are written in their order, so nothing is added after a message that was refused.
+        // Sequence numbers must be written in order, so no message is added after one was refused.
         let (Some(moving), Ok(())) = (&piece.moving, &added) else { return };
         let notes = if moving.dead { notes(partition, queue, piece, id) } else { Vec::new() };
         let extras = moved_headers(record.extras, &notes);
@@ -94,7 +95,7 @@ async fn move_some(
         }
     });
     reading.await?;
-    // A sequence that is too old to be remembered was stored before, because higher ones have been stored since.
+    // A message that is refused for too old a sequence number counts as stored, because later messages are stored.
     for ticket in writer.hand_in().await {
         ticket.settled().await?;
     }
@@ -105,7 +106,7 @@ async fn move_some(
     added
 }
 
-/// Returns the headers that tell the story of a dead letter.
+/// Returns the headers that are added to a dead letter: its queue, the reason, and the count and history of attempts.
 fn notes(
     partition: &Partition,
     queue: &QueueName,
@@ -123,7 +124,8 @@ fn notes(
     ]
 }
 
-/// Returns the queue to which a message moves. A message without an origin goes to the end of its own queue.
+/// Returns the queue to which a message moves: the requested queue, or else the queue that the message came from. If
+/// neither is known, the message goes to the end of its current queue.
 fn target(queue: &QueueName, moving: &Move, record: &Record<'_>) -> QueueName {
     let origin = || {
         let (_, from) = record.extras.headers().find(|(name, _)| *name == header::FROM)?;

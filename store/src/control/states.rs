@@ -1,11 +1,12 @@
-//! Looks after the saved states of clients that are gone (`sessions/states.rs`).
+//! Releases and deletes the saved states of disconnected clients (`sessions/states.rs`), and stores their wills.
 //!
 //! ```text
 //! held ──the connection or its broker is gone──▶ released ──delay──▶ will stored ──keep time──▶ deleted
 //! ```
 //!
-//! A connection normally releases its state itself. Otherwise its broker does that, for example after a restart. The
-//! leader of the metadata takes all other steps. A will is stored before it is removed, so a crash may repeat it.
+//! A connection normally releases its state itself. Otherwise its broker does so, for example after a restart. The
+//! leader of the metadata takes all other steps. A will is a record that is written when its client is gone. The will
+//! is written before it is removed from the state, so after a crash it may be written twice.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -28,14 +29,14 @@ const ROUND: Duration = Duration::from_millis(500);
 /// started, or was suspended, shows all others as dead for a moment.
 const DEAD_ROUNDS: u32 = 3;
 
-/// The size in bytes of the states that one command changes.
+/// The approximate total size, in bytes, of the states that one metadata command may change.
 const COMMAND_BYTES: u64 = 2 << 20;
 
-/// An expired state is deleted after a tenth of its keep time, but at most after this time. The wait does not depend on
-/// the wall clock, so a wrong clock does not delete states at once.
+/// The longest grace period before an expired state is deleted. The period is otherwise a tenth of the state's
+/// `keep_ms`. It does not depend on the wall clock, so a wrong clock does not delete states at once.
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
-/// Runs until the broker stops.
+/// Periodically releases and deletes saved states and stores wills, until the broker stops.
 pub async fn keep_states(store: Arc<Store>) {
     let mut keeper = Keeper { store: &store, dead: BTreeMap::new(), expired: HashMap::new() };
     let rounds = async {
@@ -67,7 +68,7 @@ struct Keeper<'a> {
     store: &'a Arc<Store>,
     /// For how many rounds each broker that holds a state has been shown as dead.
     dead: BTreeMap<u64, u32>,
-    /// When each expired state was first seen, by its version.
+    /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
 }
 
@@ -116,7 +117,7 @@ impl Keeper<'_> {
         self.store.stamp.now_us() / 1000
     }
 
-    /// Returns the states whose next step is due, and is this broker's to take.
+    /// Returns the states for which this broker must take the next step now, each with its key and that step.
     fn due(&mut self) -> Vec<(String, Arc<ClientState>, Step)> {
         let sessions = &self.store.sessions;
         let leads = matches!(sessions.group().role(), Role::Leads(_));

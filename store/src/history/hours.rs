@@ -1,4 +1,4 @@
-//! Reads the hours of the 30-day rollups in place of samples that retention has deleted.
+//! Reads hourly values from the 30-day rollups, as a substitute for samples that retention has deleted.
 
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
@@ -10,7 +10,7 @@ use crate::read::newest::show_named;
 use crate::read::span;
 use crate::store::Store;
 
-/// The field `value` of a topic's samples in one hour.
+/// A summary of the field `value` over one hour of a topic's samples.
 #[derive(Debug, Clone, Copy)]
 pub struct Hour {
     /// The end of the hour, in Unix milliseconds.
@@ -21,7 +21,8 @@ pub struct Hour {
     pub max: f64,
 }
 
-/// Passes to `sink` the hours of these topics that end between `from_ms` and the oldest record of their partition.
+/// Passes to `sink` the hourly summaries of these topics. Only hours that end between `from_ms` and the time of the
+/// partition's oldest record are included.
 pub(crate) fn deleted_hours(
     store: &Store,
     topics: &[&str],

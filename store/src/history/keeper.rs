@@ -46,7 +46,8 @@ const LATE_MS: u64 = 24 * HOUR_MS;
 /// memory.
 const TOGETHER: usize = 128;
 
-/// `LATE_MS` and `TOGETHER` for series. Series have no shorter rollups, so each read goes through all their samples.
+/// The values of `LATE_MS` and `TOGETHER` for time series (metrics with labels). These have no shorter rollups, so each
+/// read goes through all their samples.
 const SERIES_LATE_MS: u64 = HOUR_MS;
 const SERIES_TOGETHER: usize = 1024;
 

@@ -141,7 +141,7 @@ fn decide(
         .or_else(|| gap_before(once, stored, let_in).map(|next| Each::Known(Outcome::Early(next))))
 }
 
-/// Returns the next sequence number of a producer, if this record skips it and the producer may not do that.
+/// Returns the sequence number that must come next, if this record skips it and its producer may not skip numbers.
 fn gap_before(once: Once<'_>, stored: &Table, let_in: &LetIn) -> Option<u64> {
     if !once.producer.ends_with(GAPLESS) {
         return None;

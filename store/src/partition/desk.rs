@@ -1,8 +1,9 @@
 //! The queues of one partition, and the requests that wait for them on this broker.
 //!
-//! Three parties meet here. `machine` applies committed records to the table. The dispatcher (`queues/dispatcher.rs`)
-//! takes the waiting requests and writes facts for them. `leading` serves waiting workers from a batch that it is about
-//! to propose ([`Desk::claim`]).
+//! The state of the queues is kept in a table, and each change of state is a record called a fact. Three modules use
+//! this file. `machine` applies committed records to the table. The dispatcher (`queues/dispatcher.rs`) takes the
+//! waiting requests and writes facts for them. `leading` serves waiting workers from a batch that it is about to
+//! propose ([`Desk::claim`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,21 +21,21 @@ use tokio::time::Instant;
 use crate::error::StoreError;
 use crate::stamp::Stamp;
 
-/// Workers are served from batches of at most this size. The batch is copied to add the facts, and a larger batch
-/// takes so long to write that a second commit does not matter.
+/// The maximum size of a batch whose messages are handed to waiting workers in the same commit. The batch must be
+/// copied to add the `take` facts. A larger batch takes so long to write that saving a second commit gains little.
 const CLAIMED_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum number of workers that are served from one batch.
 const CLAIMS_MAX: usize = 1024;
 
-/// What a worker asks of a queue.
+/// The parameters of a worker's request for messages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The maximum number of messages.
     pub max: u32,
     /// How long to wait for the first message.
     pub wait_ms: u32,
-    /// The visibility timeout, or `None` for that of the queue.
+    /// The visibility timeout, or `None` to use the queue's setting.
     pub hold_ms: Option<u32>,
     /// Whether the answer may hold several messages of one group.
     pub whole_groups: bool,
@@ -50,7 +51,7 @@ pub struct Waiter {
     pub answer: oneshot::Sender<Result<Grant, StoreError>>,
 }
 
-/// The messages that a committed `take` has given to a worker.
+/// The messages that were assigned to a worker by a committed `take` fact.
 #[derive(Default)]
 pub struct Grant {
     pub pieces: Vec<Piece>,
@@ -64,15 +65,16 @@ pub struct Job {
     pub answer: oneshot::Sender<Result<Written, StoreError>>,
 }
 
-/// What a [`Job`] writes.
+/// The content that a [`Job`] writes to the log.
 pub enum Work {
     Fact(Fact),
-    /// Moves some of the messages before the id `below` that no worker holds.
+    /// Moves some of the messages that have an id below `below` and that no worker holds.
     Redrive {
         to: Option<QueueName>,
         below: u64,
     },
-    /// Writes messages again: the key, the payload and the headers of each.
+    /// Copies messages to the end of the log, so that retention does not delete them. Each item is a key, a payload and
+    /// headers.
     Carry(Vec<(Vec<u8>, Vec<u8>, ExtrasBuf)>),
 }
 
@@ -81,7 +83,7 @@ pub enum Work {
 pub struct Written {
     /// See [`Table::confirms`].
     pub confirmed: Vec<bool>,
-    /// The number of messages that were moved or carried.
+    /// The number of messages that were moved to another queue or copied to the end of the log.
     pub messages: u64,
 }
 
@@ -92,7 +94,7 @@ pub struct Requests {
     pub waiters: BTreeMap<QueueName, VecDeque<Waiter>>,
 }
 
-/// The queues of one partition. A caller that needs both locks takes that of the table first.
+/// The queues of one partition. A caller that needs both locks must lock `table` before `requests`.
 pub struct Desk {
     table: Mutex<Table>,
     pub requests: Mutex<Requests>,
@@ -103,12 +105,12 @@ pub struct Desk {
     stamp: Arc<Stamp>,
 }
 
-/// A worker for whom a `take` is on its way into the log.
+/// A worker and the messages chosen for it, while the `take` fact that assigns them is not committed yet.
 pub struct Claim {
     pub queue: QueueName,
     pub waiter: Waiter,
     pub hold_ms: u32,
-    /// The messages. In a claim on a batch, positions in the batch stand in place of the ids.
+    /// The messages. If they come from a batch that is not stored yet, the ids are positions within that batch.
     pub receipts: Vec<Receipt>,
 }
 
@@ -143,7 +145,7 @@ impl Desk {
     /// Returns how many more bytes a queue accepts.
     ///
     /// # Errors
-    /// When it accepts none.
+    /// When the queue is full.
     pub fn room(&self, queue: &str) -> Result<u64, StoreError> {
         let kept_bytes = self.kept_bytes.load(Ordering::Relaxed);
         self.table().room(queue, kept_bytes, self.now()).map_err(StoreError::Busy)
@@ -160,8 +162,8 @@ impl Desk {
         self.changed.notify_one();
     }
 
-    /// Gives messages of a batch to waiting workers. Returns the batch with a `take` for each of them at its end, or
-    /// `None` if no worker gets a message. No earlier message of a queue may be on its way into the log.
+    /// Assigns the messages of a new batch to waiting workers. Returns the batch with one `take` fact appended for each
+    /// worker, or `None` if no worker gets a message. All earlier messages of queues must already be committed.
     pub(super) fn claim(&self, body: &Body) -> Option<(Body, Vec<Claim>)> {
         if body.bytes.len() > CLAIMED_BYTES_MAX || self.requests.lock().waiters.is_empty() {
             return None;
@@ -210,8 +212,8 @@ impl Desk {
         claims
     }
 
-    /// Answers a worker whose `take` is committed. `base` is added to the ids of the claim. The worker gets only the
-    /// messages that the `take` has reached: another fact may have come before it.
+    /// Answers a worker whose `take` fact is committed. `base` is added to the ids of the claim. The worker gets only
+    /// the messages on which the `take` had an effect, because an earlier fact may have changed some of them.
     pub fn grant(&self, claim: Claim, base: Offset) {
         let Claim { queue, waiter, hold_ms, mut receipts } = claim;
         receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
@@ -222,10 +224,10 @@ impl Desk {
         }
     }
 
-    /// Returns messages that have not reached their worker.
+    /// Puts messages back into their queue because they could not be delivered to their worker.
     pub fn give_back(&self, queue: QueueName, messages: Vec<Receipt>, delay_ms: u32, reason: &str) {
         let fact = Fact::Back { messages, delay_ms, reason: reason.to_owned() };
-        // Nobody waits for the result. If the fact is not written, the visibility timeout returns the messages.
+        // The result is ignored. If the write fails, the messages become available after their visibility timeout.
         drop(self.submit(queue, Work::Fact(fact)));
     }
 

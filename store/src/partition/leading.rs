@@ -320,8 +320,8 @@ impl Leading {
     }
 }
 
-/// Refuses the records for which the disk has no room, and returns the others. The leader's own records may use most
-/// of the reserve, because a queue on a full disk can only be emptied by writing them.
+/// Refuses the records for which the disk has no room, and returns the others. The leader's own records, such as state
+/// changes of queues, may use most of the disk's reserve. Without them, a queue on a full disk could not be emptied.
 #[cold]
 fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
     // The leader may use 75 % of the reserve, because this broker's followers may already have used 50 %.

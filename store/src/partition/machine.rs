@@ -212,8 +212,8 @@ impl Machine for RecordMachine {
     }
 
     /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
-    /// list itself while it applies the records from `start` on. The queues are in their present state, and ignore
-    /// the records that this state already covers.
+    /// list itself while it applies the records from `start` on. The snapshot holds the current state of the queues,
+    /// and the receiver's queues ignore the records that this state already covers.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         Some(self.save(SavedTopics::default(), start))
     }

@@ -103,7 +103,7 @@ pub struct Partition {
     pub(crate) desk: Arc<Desk>,
     /// Notified when messages must move to another queue.
     pub(crate) moving: Notify,
-    /// Held while the leader carries messages of queues forward.
+    /// Held while the leader copies unfinished messages of queues to the end of the log.
     pub(crate) carrying: Mutex<()>,
     streams: Arc<Streams>,
     learnt: Arc<Learnt>,
@@ -232,7 +232,7 @@ impl Partition {
     }
 
     async fn store(&self, (parcel, told): (Parcel, AnswerReceiver)) -> Result<(), StoreError> {
-        // A parcel that is given back is dropped, which ends the wait.
+        // At shutdown, `take` returns the parcel. Dropping the parcel ends the wait below.
         let _ = self.take(parcel).await;
         let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
         told.await.map_err(stopping)?.map(drop).map_err(StoreError::from)

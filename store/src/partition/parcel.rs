@@ -33,7 +33,8 @@ pub(super) struct Waiting {
     /// The stream over which another broker sent the records, if one did.
     pub(super) from: Option<StreamId>,
     answer: Option<AnswerSender>,
-    /// The share of a memory budget. Only the leader's own records have none, because it writes one batch at a time.
+    /// The records' share of a memory budget. It is `None` only for the records that the leader writes itself, because
+    /// the leader writes one batch at a time.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -81,7 +82,7 @@ impl Parcel {
         (Self { body, once, has_messages: false, waiting: vec![waiting] }, told)
     }
 
-    /// Sets whether a record is a message for a queue.
+    /// Sets whether any of the records is a message for a queue.
     #[must_use]
     pub fn with_messages(self, has_messages: bool) -> Self {
         Self { has_messages, ..self }
@@ -201,7 +202,7 @@ impl Parcel {
 }
 
 impl Waiting {
-    /// Whether the records are the leader's own.
+    /// Whether the leader itself wrote the records, for example state changes of its queues.
     pub(super) const fn is_own(&self) -> bool {
         self.permit.is_none()
     }

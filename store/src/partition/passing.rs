@@ -20,7 +20,7 @@
 //!   6 not known        length (u32), text of the error
 //! ```
 //!
-//! `crate::message` says what holds for all messages between brokers.
+//! `crate::message` describes the rules that all messages between brokers follow.
 
 use std::io;
 

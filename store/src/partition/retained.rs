@@ -4,7 +4,7 @@
 //! names the offset that it replaces. A copy has no effect if the topic has a newer retained record by then, so any
 //! broker may write one at any time.
 //!
-//! A snapshot holds the present table, which ignores the records that it already covers.
+//! A snapshot holds the current table of retained records. A restored table ignores the records that it already covers.
 
 use aklight_common::record::Record;
 use aklight_common::tree::TopicTree;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// which the record is kept.
 pub const RETAIN: &str = "aklight.retain";
 
-/// The topic of the copies. Only brokers write to it.
+/// The topic that holds the copies of retained records. Only brokers write to it.
 pub const COPIES: &str = "$retained";
 
 /// Where a retained record is.
@@ -56,7 +56,8 @@ fn read_key(key: &[u8]) -> Option<(u64, u64, &str)> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?))
 }
 
-/// Returns a copy with the topic and the time of its original. Returns any other record unchanged.
+/// If `record` is a copy of a retained record, returns it with the original's topic and time. Returns any other record
+/// unchanged.
 pub fn original<'a>(record: &Record<'a>) -> Record<'a> {
     match Some(record.key).filter(|_| record.topic == COPIES).and_then(read_key) {
         Some((_, time_us, topic)) => Record { time_us, topic, key: b"", ..*record },

@@ -30,8 +30,8 @@ pub struct TopicStats {
     pub last: u64,
     /// The time of the newest record, in microseconds since the Unix epoch.
     pub last_time_us: u64,
-    /// A reader that continues before this offset has missed a record of the topic, which retention has deleted. The
-    /// value may be too low, because retention knows only how many records it deletes.
+    /// A reader that resumes before this offset has missed a record of the topic that retention has deleted. The value
+    /// may be too low, because retention knows only the number of deleted records, not their offsets.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lost_before: u64,
 }
@@ -108,7 +108,7 @@ impl Topics {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
-    /// Returns the statistics of those of these topics that the partition has, each with its place in the list.
+    /// Returns the index in `topics` and the statistics of each listed topic that the partition has.
     #[must_use]
     pub fn among(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();

@@ -1,6 +1,6 @@
-//! Takes a request about queues to the leader of the partition, which may be this broker.
+//! Sends a request about queues to the leader of the partition, which may be this broker.
 //!
-//! The request is repeated while the leader changes, for as long as a record would wait.
+//! The request is repeated while the leader changes. The time limit is the same as for storing a record.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often a worker that cannot wait at the leader looks at this broker's copy of its queue.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Asks the leader. `far_waits` limits the workers that wait at other brokers: each takes a stream of a connection
-/// between brokers, which has a limited number of them.
+/// Sends a request to the leader and returns the answer. `far_waits` limits the number of workers that wait at other
+/// brokers. Each such worker occupies one of the limited streams of a connection between brokers.
 ///
 /// # Errors
-/// When no leader answers in time, or it has no room for the records.
+/// When no leader answers in time, or the leader has no room for the records.
 pub async fn ask(
     partition: &Partition,
     mut request: Request,
@@ -136,8 +136,8 @@ async fn wait_here<'a>(
     None
 }
 
-/// Makes the leader write all unfinished messages again whose records are before `below`, and waits until this broker
-/// has applied that.
+/// Makes the leader copy all unfinished messages before the offset `below` to the end of the log. Then waits until this
+/// broker has applied the copies.
 ///
 /// # Errors
 /// When the leader has not done so.

@@ -1,11 +1,11 @@
-//! The task that writes the facts of a partition's queues while this broker leads it.
+//! The task that writes the facts (records of state changes) of a partition's queues while this broker is the leader.
 //!
 //! The dispatcher works in rounds. It collects the waiting requests, chooses messages for the workers, writes all facts
 //! as one batch, and answers when the batch is applied. Requests that arrive meanwhile share the next round. So every
 //! decision is made on the committed state, and there is no second state that could differ from it.
 //!
-//! A batch whose fate is unknown may still be committed before the next one. That is safe: nobody was told about its
-//! facts, and the answers of a round are read from the table after its batch is applied.
+//! A batch whose outcome is unknown may still be committed before the next one. That is safe: no client was told about
+//! its facts, and the answers of a round are read from the queues' table after the round's batch is applied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::replication::Role;
 /// A round takes no further request when its batch has this many bytes.
 const ROUND_BYTES: usize = 1 << 20;
 
-/// The longest time between two rounds while a timer runs. The clock of the log may be set meanwhile, and workers that
-/// have left are forgotten only in a round.
+/// The longest time between two rounds while a timer runs. The limit is needed because the clock for timestamps may
+/// change meanwhile, and because disconnected workers are removed only during a round.
 const REST_MAX: Duration = Duration::from_secs(1);
 
 /// The pause after a round that failed. Without it, a full disk would keep the dispatcher busy.
@@ -85,7 +85,7 @@ struct Round {
 }
 
 impl Round {
-    /// Decides what to write next. Also returns how long the dispatcher may rest if nothing arrives.
+    /// Decides what to write next. Also returns how long the dispatcher may sleep if no request arrives.
     fn plan(partition: &Partition) -> (Self, Option<Duration>) {
         let desk = &partition.desk;
         let (table, now) = desk.table_now();
@@ -161,8 +161,8 @@ impl Round {
         }
     }
 
-    /// Serves the waiting workers in their order, and answers those whose time is up. Returns the time that the next of
-    /// the others has left.
+    /// Serves the waiting workers in their order, and answers those whose time is up. Returns the time until the
+    /// earliest deadline of the workers that still wait.
     fn add_takes(
         &mut self,
         table: &Table,

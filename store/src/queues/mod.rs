@@ -6,7 +6,8 @@
 //!                   └─ another one leads ─▶ peer door ─▶ ──┘   └─ reading: the records of the messages
 //! ```
 //!
-//! Sending is not here, because a message is an ordinary record (`writer.rs`). `control/moves.rs` writes dead letters.
+//! This module does not handle sending, because a message is an ordinary record (`writer.rs`). `control/moves.rs`
+//! writes dead letters.
 
 mod asking;
 mod dispatcher;

@@ -10,10 +10,11 @@ use crate::partition::Partition;
 use crate::partition::desk::Work;
 use crate::read::reader;
 
-/// Passes the messages of `pieces` to `sink` in their order, each with its id and as it was sent.
+/// Passes the messages of `pieces` to `sink` in order. Each comes with its id, in the form in which it was sent.
 ///
-/// A message whose record is gone is left out. Usually retention has carried it forward meanwhile. Otherwise the record
-/// is damaged and has no copy. The message is then removed, because it would block its group and retention for ever.
+/// A message whose record is gone is left out. Usually retention has just copied the message to the end of the log.
+/// Otherwise the record is damaged and has no copy. The message is then removed, because it would block its group and
+/// retention forever.
 ///
 /// # Errors
 /// When the disk cannot be read, or damage is being repaired.
@@ -57,7 +58,7 @@ pub async fn read(
     if !lost.is_empty() {
         tracing::error!(%queue, ?lost, "messages are removed, because their records are damaged");
         let fact = Fact::Remove { messages: lost, why: Removal::Damaged };
-        // If this is not written, the next read finds the same messages.
+        // A failed write is ignored, because the next read finds the same damaged messages and tries again.
         let _ = partition.desk.submit(queue.clone(), Work::Fact(fact)).await;
     }
     Ok(())

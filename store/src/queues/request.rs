@@ -15,28 +15,28 @@ use crate::error::StoreError;
 use crate::message::{checked, get_body, get_bytes, open, put_body, put_bytes, seal};
 use crate::partition::desk::{Wanted, Written};
 
-/// A request to the leader. Each may be repeated.
+/// A request to the leader. Every request is safe to repeat.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Hands out messages to the worker `by`.
     Receive { queue: QueueName, wanted: Wanted, by: String },
-    /// Writes a fact.
+    /// Writes a fact, which is a change of the queue's state.
     Write { queue: QueueName, fact: Fact },
-    /// Moves some of the messages before the id `below` that no worker holds.
+    /// Moves some of the messages that have an id below `below` and that no worker holds.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
-    /// Writes some of the unfinished messages again whose records are before the offset `below`.
+    /// Copies some of the unfinished messages before the offset `below` to the end of the log.
     Carry { below: u64 },
 }
 
-/// The answer of the leader. A request fills one of the two fields.
+/// The answer of the leader. Only one of the two fields is filled, depending on the request.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
     pub written: Written,
     pub tasks: Tasks,
 }
 
-/// The errors that another broker must tell apart.
+/// The errors that the leader sends to another broker, in the categories that the receiver must distinguish.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Refusal {

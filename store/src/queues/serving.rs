@@ -18,11 +18,11 @@ use crate::partition::desk::{Grant, Waiter, Wanted, Work, Written};
 use crate::partition::{PRODUCE_WAIT, Partition};
 use crate::replication::{PeerError, Role};
 
-/// About this many bytes of messages are carried forward in one batch. Workers wait while it is written.
+/// About this many bytes of messages are copied to the end of the log in one batch. Workers wait during the write.
 const CARRIED_BYTES: u64 = 1 << 20;
 
-/// Messages that cannot be read wait this long. The broker repairs its log meanwhile, and they would otherwise use up
-/// their attempts.
+/// The delay before a message that could not be read is offered again. The broker repairs its log meanwhile. Without
+/// the delay, the message would use up its delivery attempts.
 const UNREAD_DELAY_MS: u32 = 15_000;
 
 /// Answers the request of another broker.
@@ -72,7 +72,7 @@ fn interrupted() -> StoreError {
 /// Passes a job to this broker's dispatcher, and waits until its records are committed.
 ///
 /// # Errors
-/// When that is not certain.
+/// When it is not certain that the records are committed.
 pub async fn write(
     partition: &Partition,
     queue: QueueName,
@@ -117,17 +117,17 @@ async fn collect(
             Some((last, _)) if last.ids().end == id && id > piece.receipt.id => last.count += 1,
             _ => receipts.push((Receipt::new(id, piece.receipt.attempt), piece.first_taken_ms)),
         }
-        // A task does not need its topic, so the body gets the shortest one.
+        // The worker does not need the topic, so a one-letter placeholder is used to save space.
         body.push(&Record { topic: "q", once: None, ..*record });
     });
     reading.await?;
     Ok(Tasks { receipts, hold_ms: grant.hold_ms, body: body.finish() })
 }
 
-/// Carries some of the messages forward whose records are before the offset `below`. No message is left there if the
-/// answer counts none.
+/// Copies some of the unfinished messages before the offset `below` to the end of the log. A count of 0 in the result
+/// means that no such message is left.
 async fn carry(partition: &Partition, below: u64) -> Result<Written, StoreError> {
-    // All brokers ask at about the same time. Taking turns keeps them from carrying the same messages.
+    // All brokers ask at about the same time. The lock keeps their requests from copying the same messages.
     let turn = tokio::time::timeout(PRODUCE_WAIT, partition.carrying.lock()).await;
     let _turn = turn.map_err(|_| StoreError::Unavailable("the disk is busy".to_owned()))?;
     let found = partition.desk.table().iter().find_map(|queue| {

@@ -14,7 +14,7 @@ pub struct Tasks {
     pub(super) body: Body,
 }
 
-/// A message in the hands of a worker.
+/// A message that was delivered to a worker.
 #[derive(Debug, Clone, Copy)]
 pub struct Task<'a> {
     /// The id of the message, and the number of this attempt.

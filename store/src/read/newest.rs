@@ -72,7 +72,7 @@ pub fn newest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<Newest> {
     all.into_iter().collect()
 }
 
-/// Passes the newest record of each of these topics to `sink`, with the topic's place in the list. A topic must not be
+/// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. A topic must not be
 /// listed twice. Records that were deleted or damaged are skipped.
 ///
 /// # Errors

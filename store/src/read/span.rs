@@ -85,7 +85,7 @@ fn beginning(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
     all
 }
 
-/// Returns the time at which the oldest retained record was received, in microseconds since the Unix epoch.
+/// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
 #[must_use]
 pub fn first_us(partition: &Partition) -> Option<u64> {
     let start = partition.start();
@@ -93,7 +93,7 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
     Some(When::of(partition).came_in_us(start, batches.first()?.header.first_time_us))
 }
 
-/// Returns the offset of the first retained record that was received at or after `time_us`, or the partition's end.
+/// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
 #[must_use]
 pub fn first_since(partition: &Partition, time_us: u64) -> Offset {
     let (when, end) = (When::of(partition), partition.end());
@@ -119,7 +119,8 @@ pub fn walk(
     walk_with(partition, names, &mut Walk { span, round: None }, budget, sink)
 }
 
-/// Like [`walk`], but stops as soon as each topic has had a record, or `round_us` after the first record.
+/// Like [`walk`], but reads only one round: it stops once a record of every topic was read, or at `round_us`
+/// microseconds after the first record.
 ///
 /// # Errors
 /// When the disk does not answer.
@@ -134,7 +135,7 @@ pub fn walk_one_round(
     walk_with(partition, names, &mut Walk { span, round }, budget, sink)
 }
 
-/// Which records are still wanted.
+/// The state of a read by time, which determines the records that are still wanted.
 struct Walk<'a> {
     span: Range<u64>,
     /// Set by `walk_one_round`: the maximum duration in microseconds, and the topics seen so far.
@@ -142,7 +143,7 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Notes a record that was passed on, and shortens the span of a round.
+    /// For `walk_one_round`: marks a record's topic as seen, and ends the span at most `round_us` after that record.
     fn note(&mut self, names: &'a Names, topic: &str, time_us: u64) {
         let Some((round_us, seen)) = &mut self.round else { return };
         seen.extend(names.names.get(topic.as_bytes()).map(|name| &**name));

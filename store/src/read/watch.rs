@@ -4,8 +4,9 @@
 //! much work. So one task, the scanner, matches each new topic against the patterns of all [`Watch`]es. It notes the
 //! batch for the patterns that match, and wakes only their subscribers. The scanner runs only while there is a watch.
 //!
-//! Invariant: each record before the scanner's position that matches a pattern lies in one of its stretches. A stretch
-//! may also hold other records, so a pattern needs only a few stretches, however far its subscribers lag.
+//! A stretch is a range of offsets that is noted for a pattern. Invariant: each record before the scanner's position
+//! that matches a pattern lies in one of that pattern's stretches. A stretch may also hold other records, so a pattern
+//! needs only a few stretches, however far its subscribers lag.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -25,8 +26,8 @@ use super::reader;
 use crate::error::StoreError;
 use crate::partition::{Partition, Partitions};
 
-/// The number of stretches that a pattern keeps for a partition. A subscriber that lags by more reads all records
-/// between the older ones.
+/// The maximum number of stretches (offset ranges) that a pattern keeps for a partition. At the limit, the two oldest
+/// are merged, so a subscriber that lags that far also reads the records between them.
 const STRETCHES_MAX: usize = 8;
 
 /// The patterns that are watched on this broker.
@@ -213,7 +214,7 @@ pub(crate) fn push(
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
 fn skip(all: &Watches, own: &[Watch], live: &mut Live, partition: PartitionId) -> Range<Offset> {
-    // The scanner notes a stretch before it moves on, so its position must be read first.
+    // The scanner notes a stretch before it advances, so its position must be read before the stretches.
     let (scanned, position) = (all.scanned(partition), live.next(partition));
     let after =
         |watch: &Watch| watch.stretches.borrow()[partition.0 as usize].after(position, scanned);

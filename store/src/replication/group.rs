@@ -1,6 +1,6 @@
 //! One replicated log and its state machine, ready for proposals.
 //!
-//! [`Group::propose`] keeps the order of its callers: what is proposed first is first in the log. The answer comes when
+//! [`Group::propose`] keeps the order of its callers: entries are appended in the order proposed. The answer comes when
 //! the entry is durable on a majority and applied. Until then the caller holds a [`Proposed`], and may propose more.
 //! Proposals are accepted only on the broker that leads the group. [`Group::write`] passes a command on to the leader,
 //! and [`Group::barrier`] asks the leader how far the group is committed.

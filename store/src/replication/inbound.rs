@@ -90,8 +90,8 @@ impl Group {
         let requests = bodies.scan((), move |(), body| {
             // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
-            // when there is room. A follower uses half of its reserve. Otherwise it would refuse the facts of queues,
-            // and workers could not empty a queue when the disks of all brokers fill together.
+            // when there is room. A follower may use half of the disk's reserve. Otherwise it would refuse the state
+            // changes of queues, and workers could not empty a queue when the disks of all brokers fill together.
             let bytes = body.len() as u64;
             if let Err(full) = group.log.check_room(bytes)
                 && !full.leaves_of_reserve(50, bytes)
@@ -159,7 +159,7 @@ impl Group {
     /// if this broker still has that entry.
     ///
     /// # Errors
-    /// When this broker has not got as far as that entry. It may never get further without the broker that asks.
+    /// When this broker has not applied that entry yet. It may be unable to do so until the asking broker is repaired.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         if self.applied() < Some(index) {
             return Err(refused(format!("it has not applied entry {index} yet")));

@@ -41,8 +41,8 @@ impl LogStore {
         Self { log, state, terms, peers }
     }
 
-    /// Whether no other broker has a copy. The membership does not suffice, because a start without a checkpoint reads
-    /// entries before it has applied any membership.
+    /// Whether no other broker has a copy. Checking the membership is not enough, because a broker that starts without
+    /// a checkpoint reads entries before it has applied any membership.
     fn has_only_copy(&self) -> bool {
         self.state.is_alone() && self.peers.others().is_empty()
     }

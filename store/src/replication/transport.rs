@@ -64,7 +64,7 @@ pub enum Kind {
     Heartbeat = 15,
     /// A request about queues for the leader of a partition.
     Queue = 16,
-    /// The same, for a worker that waits for messages.
+    /// Like `Queue`, but for a worker that waits for messages.
     Receive = 17,
     /// Asks for the state that replaces purged entries, to repair a damaged copy that lacks some of them.
     Purged = 18,

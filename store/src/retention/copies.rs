@@ -11,11 +11,11 @@ use crate::partition::{Partition, Partitions};
 use crate::read::barrier::READ_WAIT;
 use crate::read::reader;
 
-/// The size in bytes from which a batch of copies is closed.
+/// A batch of copies is closed when it reaches this size in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// If a log holds little but copies, writing them again frees no space. They are then written at most this often, in
-/// microseconds.
+/// The minimum time between two copies of the same retained records, in microseconds. It applies only if the records
+/// to be deleted are mostly copies, because copying them again frees no space.
 const AGAIN_AFTER_US: u64 = 60_000_000;
 
 /// Copies the retained records before the offset `below`. Returns whether retention may delete them now.
@@ -50,7 +50,8 @@ pub(super) async fn carry(
     if 2 * recent > below.0.saturating_sub(partition.start().0) {
         return Ok(false);
     }
-    // The remaining records have expired, are lost, or lie where no reader looks for them. An empty copy clears them.
+    // The remaining records have expired, are lost, or are in a partition that their topic does not map to. A copy with
+    // an empty payload clears each of them.
     let mut extras = ExtrasBuf::default();
     extras.push(RETAIN, b"");
     for (offset, topic) in &due {

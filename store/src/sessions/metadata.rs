@@ -83,7 +83,7 @@ pub enum MetaCommand {
         /// The consumer's id.
         consumer: String,
     },
-    /// Sets the positions of a persistent consumer back. A position that is lower already stays.
+    /// Rewinds the positions of a persistent consumer. A position that is already lower is not changed.
     Rewind {
         /// The consumer's id.
         consumer: String,
@@ -183,7 +183,7 @@ struct Metadata {
 /// The metadata that results from the committed commands.
 pub struct MetadataMachine {
     log: Log,
-    /// The gate, once it is told the accounts.
+    /// The gate that admits clients. It is set by `connect`.
     gate: OnceLock<Arc<Gate>>,
     state: RwLock<Metadata>,
     changes: watch::Sender<u64>,
@@ -199,8 +199,8 @@ impl MetadataMachine {
         Self { log, gate, state, changes: watch::channel(0).0, listeners }
     }
 
-    /// Gives a gate the accounts and sessions. From now on, it is told each change before the command counts as
-    /// applied.
+    /// Passes the accounts and sessions to the gate that admits clients. From now on, the gate gets each change before
+    /// the command counts as applied.
     pub fn connect(&self, gate: Arc<Gate>) {
         self.gate.get_or_init(|| gate);
         self.tell_gate();

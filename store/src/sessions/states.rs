@@ -1,8 +1,8 @@
-//! The state that doors save for their clients, such as the offsets of a Kafka group or an MQTT session. This table is
-//! a part of the metadata, so every broker has it. The store does not interpret the values.
+//! The state that protocol servers save for their clients, such as the offsets of a Kafka group or an MQTT session.
+//! This table is a part of the metadata, so every broker has it. The store does not interpret the values.
 //!
-//! A change names the version that it replaces, and has no effect if the state has another version. So a change may
-//! be applied twice, and of two brokers that change a state at the same time, only one succeeds.
+//! A change names the version that it replaces, and has no effect if the state has another version. So applying a
+//! change twice is harmless. If two brokers change a state at the same time, only one succeeds.
 //!
 //! Invariant: all states together take at most [`STATES_BYTES_MAX`] bytes.
 
@@ -22,8 +22,8 @@ pub const STATES_BYTES_MAX: u64 = 56 << 20;
 /// The maximum size of the states of one account, in bytes, so that one account cannot lock out the others.
 const ACCOUNT_BYTES_MAX: u64 = STATES_BYTES_MAX / 4 * 3;
 
-/// This many bytes are kept free for connections whose state ends with them, and for small states that grow. So
-/// clients can still connect and receive while abandoned sessions take all other room.
+/// This many bytes are reserved for states that end with their connection, and for small existing states that grow. So
+/// clients can still connect and receive messages even if abandoned sessions fill all other space.
 const RESERVE_BYTES: u64 = STATES_BYTES_MAX / 8;
 
 /// The size in bytes up to which a state counts as small.
@@ -32,7 +32,7 @@ const SMALL_BYTES: u64 = 32 << 10;
 /// The saved state of a client, or of a group of clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientState {
-    /// The door's own data.
+    /// The protocol server's own data.
     pub value: String,
     /// How long the state is kept after its last change while no connection holds it, in milliseconds.
     pub keep_ms: u64,
@@ -42,14 +42,14 @@ pub struct ClientState {
     /// The record to store when the holder is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub will: Option<Will>,
-    /// A random number that the door draws for a new state, and keeps when it changes the state.
+    /// A random number that the protocol server chooses for a new state. It stays the same when the state changes.
     pub id: u32,
     /// The time of the last change, in milliseconds since the Unix epoch. The store sets this field and the others
     /// below.
     pub since_ms: u64,
     /// A random number other than 0, which is new after each change.
     pub version: u64,
-    /// The account that made the last change; empty on an open broker.
+    /// The account that made the last change; empty on a broker that requires no login.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub account: String,
     /// The size of the state and its key as JSON, in bytes.
@@ -65,7 +65,7 @@ pub struct Holder {
     pub token: u64,
 }
 
-/// A record that is stored when a client is gone without having withdrawn it.
+/// A record that a client registers in advance. It is stored when the client is gone, unless the client withdrew it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Will {
     /// The body of a batch with this one record, in base64.
@@ -90,7 +90,7 @@ impl Will {
 }
 
 impl ClientState {
-    /// Whether no connection holds the state, and its time is over.
+    /// Whether no connection holds the state, and `keep_ms` has passed since its last change.
     #[must_use]
     pub const fn has_expired(&self, now_ms: u64) -> bool {
         self.holder.is_none() && now_ms.saturating_sub(self.since_ms) >= self.keep_ms
@@ -174,8 +174,8 @@ impl StateTable {
         }
     }
 
-    /// Whether a change leaves the reserve free within its account's share. This is checked before a change is written,
-    /// because `apply` must decide as the brokers of the previous release do.
+    /// Whether a change leaves `RESERVE_BYTES` of its account's quota free. This is checked before the change is
+    /// written, and not in `apply`, because `apply` must give the same result as on brokers of the previous release.
     pub fn keeps_reserve_of_account(&self, change: &StateChange) -> bool {
         change.state.as_ref().is_none_or(|new| {
             let (more, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
@@ -206,7 +206,7 @@ fn growth(old: Option<&ClientState>, new: &ClientState) -> (u64, u64) {
 pub struct Listeners(Mutex<HashMap<Arc<str>, watch::Sender<()>>>);
 
 impl Listeners {
-    /// Returns a receiver that changes with the state. It must be given to [`Self::leave`] in the end.
+    /// Returns a receiver that is notified when the state changes. Pass it to [`Self::leave`] when done.
     pub fn listen(&self, key: &Arc<str>) -> watch::Receiver<()> {
         self.0.lock().entry(key.clone()).or_default().subscribe()
     }

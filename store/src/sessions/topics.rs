@@ -1,7 +1,7 @@
 //! The topics that users have created or deleted. This registry is a part of the metadata.
 //!
-//! A topic is only a name in its records, and the log cannot erase single records. So the registry holds what the log
-//! cannot say: that a topic without records exists, and that a topic's records up to an offset count as deleted.
+//! A topic is only a name in its records, and the log cannot erase single records. So the registry holds two kinds of
+//! notes: that a topic exists even without records, and that a topic's records up to an offset count as deleted.
 //!
 //! Invariants: the registry holds at most [`NOTES_MAX`] notes. Applying a change twice has the same effect as applying
 //! it once.
@@ -35,7 +35,8 @@ pub struct TopicChange {
     pub exists: bool,
     /// The records that count as deleted afterwards.
     pub deleted: Vec<Deleted>,
-    /// The first offset of each partition. A full registry forgets the deletions that retention has overtaken.
+    /// The first offset of each partition. A full registry drops the notes about deleted records before these offsets,
+    /// because retention has removed those records.
     pub starts: Vec<u64>,
 }
 

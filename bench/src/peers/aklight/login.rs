@@ -1,7 +1,8 @@
-//! Runs AKLight's brokers closed, for `--closed`.
+//! Supports `--closed`, which runs AKLight's brokers so that clients must log in.
 //!
-//! The bench does not derive keys itself. It gives the brokers a fixed secret, and knows two keys of that secret. They
-//! have the roles `producer` and `consumer`, so the brokers check rights as they do for real clients.
+//! The bench does not derive login keys itself. It gives the brokers a fixed secret, and contains two keys that were
+//! derived from that secret. The keys have the roles `producer` and `consumer`, so the brokers check permissions as
+//! they do for real clients.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -14,7 +15,7 @@ use memchr::memchr;
 use super::shown;
 use crate::wire::Wire;
 
-/// The bytes 0 to 31. A test in `auth/src/secret.rs` holds the keys of this secret.
+/// The bytes 0 to 31 in Base64. A test in `auth/src/secret.rs` checks that this secret gives the two keys below.
 const SECRET: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 pub(super) const PRODUCER: &str = "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b";

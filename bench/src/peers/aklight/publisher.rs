@@ -87,7 +87,7 @@ impl AklightPublisher {
             self.next.resize(partition + 1, None);
         }
         if let Some(due) = self.next[partition] {
-            // Offsets may have gaps if a key is used, because the broker then also writes audit records.
+            // Offsets may have gaps if the client logs in, because the broker then also writes audit records.
             let alone = self.share.step == 1 && self.key.is_none();
             let right = if alone { offset == due } else { offset >= due };
             ensure!(right, "offset {offset} of partition {partition}, but {due} was due");

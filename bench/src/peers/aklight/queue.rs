@@ -1,6 +1,7 @@
 //! AKLight's work queue over the line protocol: `PRODUCE`, `RECEIVE` and `DONE`.
 //!
-//! The worker joins the receipts of consecutive messages into ranges, as in `17-26.1`.
+//! Each received message has a receipt, which `DONE` must name. The worker joins the receipts of consecutive messages
+//! into ranges, as in `17-26.1`.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -14,13 +15,13 @@ use super::{ASK_AGAIN, ASKS_MAX, Aklight, number, shown};
 use crate::load::Load;
 use crate::peers::{Found, Publisher, QUEUE, Queue, Taken, Worker};
 
-/// How long a `RECEIVE` waits for its first message. The bench asks only for messages that it has sent or sends at
-/// once.
+/// How long a `RECEIVE` waits for its first message. The bench asks only for messages that it has already sent or is
+/// about to send.
 const WAIT_MS: u64 = 20_000;
 
 impl Queue for Aklight {
-    /// Waits until the cluster accepts queues, which needs a report from every member. The first message then creates
-    /// the measured queue.
+    /// Waits until the cluster accepts messages for queues, which it does only after every broker has reported in. The
+    /// measured queue is created later, by its first message.
     fn create(&self, server: SocketAddr) -> anyhow::Result<()> {
         let (mut wire, mut answer) = (self.connect(server)?, String::new());
         for _ in 0..ASKS_MAX {
@@ -55,7 +56,7 @@ pub struct QueueSender {
 }
 
 impl QueueSender {
-    /// Creates the encoder and parser. If `is_grouped` is set, each message has a group of its own.
+    /// Creates the encoder and parser. If `is_grouped` is set, each message belongs to a different message group.
     pub fn new(load: &Arc<Load>, is_grouped: bool) -> Self {
         let (produce, ack) = (format!("PRODUCE|$queue/{QUEUE}|"), format!("ACK|$queue/{QUEUE}|"));
         Self { load: Arc::clone(load), is_grouped, produce, ack, sent: 0 }
@@ -95,7 +96,7 @@ impl Publisher for QueueSender {
 
 #[derive(Default)]
 struct QueueWorker {
-    // The first and last ids of the ranges of messages that are received and not finished.
+    // The messages that are received but not finished, as ranges. Each pair holds the first and the last id of a range.
     held: Vec<(u64, u64)>,
     unanswered: u64,
 }

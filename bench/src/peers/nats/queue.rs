@@ -1,7 +1,7 @@
 //! A work queue in NATS: a JetStream stream with the retention `workqueue`, and a pull consumer.
 //!
-//! Such a stream requires an acknowledgement for each message. The worker asks for a confirmation of the last one of a
-//! batch only, because the server handles them in order.
+//! Such a stream requires an acknowledgement for each message. The worker asks the server to confirm only the last
+//! acknowledgement of a batch, because the server handles acknowledgements in order.
 
 use std::io::Write as _;
 use std::net::SocketAddr;

@@ -44,7 +44,7 @@ pub enum Frame<'a> {
     Body(&'a [u8]),
 }
 
-/// Returns the method that confirms `request`. For the requests of the bench, it has the next number.
+/// Returns the method that confirms `request`. For all requests of the bench, its number is the request's number + 1.
 pub const fn ok(request: Method) -> Method {
     (request.0, request.1 + 1)
 }
@@ -102,7 +102,7 @@ pub fn header(out: &mut Vec<u8>, payload_bytes: usize) {
     });
 }
 
-/// Appends the body frame of a message, whose payload `put` appends.
+/// Appends the body frame of a message. `put` must append the payload.
 pub fn body(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
     put_frame(out, BODY, 1, put);
 }
@@ -112,7 +112,7 @@ pub fn short(text: &str) -> Vec<u8> {
     [&[text.len() as u8], text.as_bytes()].concat()
 }
 
-/// Encodes a long string, or a table from its fields.
+/// Encodes a long string. Also encodes a table, if `bytes` holds the table's encoded fields.
 pub fn long(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }

@@ -46,7 +46,7 @@ struct GroupReader {
     // The number of tokens parsed so far in the header of the current answer, which is `*1 *2 $stream *n`.
     heads: usize,
     is_reading: bool,
-    // The ids of the `held` messages that are received and not finished, encoded as arguments of a command.
+    // The ids of the messages that are received but not finished, encoded as command arguments. `held` counts them.
     ids: Vec<u8>,
     held: usize,
     // The number of messages that each unanswered `XACK` or `XDEL` must report.

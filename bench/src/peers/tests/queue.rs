@@ -1,4 +1,4 @@
-//! Tests the codecs of the work queues, and the worker's check of the order.
+//! Tests the codecs of the work queues, and the worker's check that messages arrive in order.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -12,8 +12,8 @@ use crate::peers::rabbitmq::RabbitMq;
 use crate::peers::redis::Redis;
 use crate::working::Working;
 
-/// Lets a worker request two messages, which `handed` holds, and finish them, which `confirmed` answers. Returns the
-/// requests that finish them.
+/// Lets a worker request two messages and finish them. `handed` is the server's answer with the messages, and
+/// `confirmed` is its answer when they are finished. Returns the requests with which the worker finishes the messages.
 fn work(way: &dyn Way, handed: &[u8], confirmed: &[u8], step: usize) -> anyhow::Result<String> {
     let mut worker = way.queue().expect("a queue").worker();
     let (mut found, mut finish) = (Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! Cuts frames from the bytes of a connection.
+//! Splits the bytes of a connection into frames.
 //!
 //! The buffer is small while the client sends little. A large frame needs a share of the door's memory budget, and
 //! must arrive within a time limit, so that a slow client cannot keep that share.
@@ -65,7 +65,7 @@ impl Input {
         }
     }
 
-    /// Returns the next frame if it was read already. If its length is not valid, [`Self::next`] reports that.
+    /// Returns the next frame if it is already in the buffer. An invalid length is left for [`Self::next`] to report.
     pub fn buffered(&mut self) -> Option<Frame> {
         let length = self.wanted().ok()?.filter(|length| *length <= self.buffer.len())?;
         let bytes = self.buffer.split_to(length).freeze();

@@ -1,6 +1,6 @@
 //! The parts that the doors for Kafka and MQTT share. Both protocols send frames that begin with their length.
 //!
-//! `port` accepts connections. `input` cuts frames from a connection, and `output` writes to it. Both may be cancelled
+//! `port` accepts connections. `input` reads frames from a connection, and `output` writes to it. Both may be cancelled
 //! at any time without losing a byte, and both limit the memory and the time that a client can take.
 
 mod input;
@@ -40,11 +40,11 @@ pub struct Link {
     pub reading: Box<dyn AsyncRead + Send + Sync + Unpin>,
     /// The bytes for the client.
     pub writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
-    /// The connection's place under the limit on connections.
+    /// The slot that the connection holds under the connection limit.
     pub place: Arc<Place>,
 }
 
-/// What all connections of a door use.
+/// The state that all connections of one protocol (Kafka or MQTT) share.
 pub(super) struct Common {
     pub(super) store: Arc<Store>,
     pub(super) stalled_max: Duration,
@@ -64,7 +64,7 @@ impl Common {
         (input, Output::new(link.writing, self.stalled_max))
     }
 
-    /// Admits a client. The password is a whole key or a token, or else the secret of the key that `user` names.
+    /// Authenticates a client. The password is a whole key, a token, or the secret of the key whose id is `user`.
     pub(super) async fn admit(
         &self,
         from: IpAddr,
@@ -89,7 +89,7 @@ impl Common {
     }
 }
 
-/// Returns a duration in milliseconds, or the highest number if it is longer.
+/// Converts a duration to milliseconds. Returns `u64::MAX` if the result does not fit.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

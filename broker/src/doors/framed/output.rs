@@ -1,4 +1,4 @@
-//! Writes the bytes that wait for a client. A client that takes no byte for too long is cut off.
+//! Writes the pending output of a connection. A client that reads nothing for too long is disconnected.
 
 use std::io;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 pub struct Output {
     /// The bytes for the client. The caller may append to them.
     pub bytes: Vec<u8>,
-    /// The number of bytes at the beginning of `bytes` that are written.
+    /// The number of bytes at the beginning of `bytes` that have already been written.
     written: usize,
     writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     stalled_max: Duration,
@@ -35,7 +35,7 @@ impl Output {
             let until = *self.until.get_or_insert_with(|| Instant::now() + self.stalled_max);
             let rest = &self.bytes[self.written..];
             if rest.is_empty() {
-                // TLS keeps the bytes that the socket has not taken until it is flushed.
+                // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.
                 timeout_at(until, self.writing.flush()).await??;
                 (self.bytes, self.written, self.until) = (Vec::new(), 0, None);
                 return Ok(());

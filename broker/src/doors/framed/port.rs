@@ -1,7 +1,7 @@
 //! Accepts connections in plain text or with TLS, up to a maximum number.
 //!
-//! A connection that has not logged in gives its place to a new one after a second ([`Places`]). An idle client that
-//! has logged in keeps its place. Neither protocol can tell a client why it is refused before the client has spoken.
+//! At the maximum, a new connection replaces one that has not logged in within a second ([`Places`]). A client that has
+//! logged in is kept even if idle. Neither protocol can tell a client why it is refused before its first request.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use super::{LOGIN_WAIT, Link};
 use crate::places::{Place, Places};
 use crate::tls::Acceptor;
 
-/// How long a connection that has not logged in keeps its place when all places are taken.
+/// How long a connection that has not logged in is safe from being replaced when the connection limit is reached.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
@@ -33,8 +33,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long a connection must be silent before TCP checks whether the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The kernel takes no more output while it has this many unsent bytes. By default it takes megabytes. For a client
-/// that reads slowly, the answer to a ping would wait behind them.
+/// The maximum number of unsent bytes that the kernel buffers for a connection. The default is megabytes. For a client
+/// that reads slowly, the answer to a ping would wait behind all those bytes.
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// The minimum time between two warnings about clients. A client may repeat its mistake many times a second.
@@ -42,9 +42,9 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// The sockets on which a door listens.
 pub struct Port {
-    /// The listeners. A door without one is not served.
+    /// The listeners. If the list is empty, the protocol is disabled.
     pub listeners: Vec<TcpListener>,
-    /// Tells TLS from plain text.
+    /// Detects whether a client uses TLS or plain text.
     pub acceptor: Acceptor,
     /// The maximum number of connections.
     pub connections_max: usize,
@@ -52,7 +52,7 @@ pub struct Port {
     pub clock: SharedClock,
 }
 
-/// What the tasks of all connections use.
+/// The state that the tasks of all connections share.
 struct Serving {
     store: Arc<Store>,
     acceptor: Acceptor,
@@ -62,7 +62,7 @@ struct Serving {
 
 impl Port {
     /// Accepts clients until the broker shuts down, then waits for their connections to end. `converse` serves one
-    /// client, and is told the number of its listener.
+    /// client. Its second argument is the index of the listener that accepted the client.
     pub(in crate::doors) async fn serve<F>(
         self,
         store: Arc<Store>,

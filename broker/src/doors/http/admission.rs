@@ -1,13 +1,13 @@
-//! Decides whether a request reaches its handler. Every route passes through here, unless it needs nothing.
+//! Decides whether a request reaches its handler. The checks apply to every route except those with `Needs::Nothing`.
 //!
 //! 1. The `guard` refuses requests from the pages of other sites.
 //! 2. The gate checks the credential.
 //! 3. The caller must have the right that the route needs, and must be within its limit of connections.
 //! 4. The body is read, and the request counts towards the caller's rates.
-//! 5. The request waits for its turn.
+//! 5. The request waits for its turn, because only a few slow requests may run at once.
 //!
-//! So a client without the right cannot make the broker parse a body, and takes no turn from others. A signed request
-//! is the exception to this order: its body is read first, because the signature covers it.
+//! So a client without the right cannot make the broker parse a body, and does not delay other requests. A signed
+//! request is the exception to this order: its body is read first, because the signature covers it.
 //!
 //! Every refusal of the first four steps is recorded in the audit log, under the method and the path of the route. The
 //! path of the request is not recorded, because a client may have put a secret into it.
@@ -34,7 +34,7 @@ use super::{Shared, body, guard, sqs};
 /// unread bytes, the client may get a reset instead of the reason.
 const DISCARD_WAIT: Duration = Duration::from_secs(1);
 
-/// What a client of a closed broker needs for a route.
+/// The credential and rights that a route requires if the broker is closed, that is, if clients must log in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     /// Nothing. The route reveals no data, and even pages of other sites may request it.
@@ -43,9 +43,9 @@ pub enum Needs {
     Login,
     /// Any valid credential.
     Account,
-    /// This permission for any topic. The store decides about the topics of the request.
+    /// This permission for at least one topic. The store checks the specific topics of the request.
     SomeRight(Permission),
-    /// One of these permissions, for any topic or queue. The store decides about those of the request.
+    /// One of these permissions for at least one topic or queue. The store checks the specific topics and queues.
     SomeRightOf(&'static [Permission]),
     /// This permission for all topics of a pattern.
     Right(Permission, &'static str),
@@ -72,7 +72,7 @@ pub(super) async fn enter(
     let mut answer = match entrance.check(&lease, &mut head, &mut content).await {
         Ok(()) => {
             let mut request = Request::from_parts(head, content);
-            // The body was read within this route's limit. axum's extractors must not apply their own.
+            // The body was read within this route's size limit. axum's extractors must not apply their own limit.
             DefaultBodyLimit::disable().apply(&mut request);
             let answer = next.run(request);
             entrance.shared.turns.run(entrance.turn, &lease, answer).await

@@ -1,6 +1,6 @@
 //! Reads the body of a request, up to a limit, and parses it as JSON. [`Done`] is the body of a plain reply.
 //!
-//! A body of JSON must be declared as JSON. A page of another site can send a form or a text to any address, but a
+//! A JSON body must be declared as JSON. A page of another site can send a form or a text to any address, but a
 //! browser sends JSON there only after a preflight request, which the broker does not answer. The routes below
 //! `/messages` are an exception (see `guard`).
 
@@ -22,7 +22,7 @@ const BODY_BYTES_MAX: usize = 4096;
 /// is not ASCII, as the AWS SDK for Python does.
 pub(super) const MESSAGES_BYTES_MAX: usize = (3 << 20) + (64 << 10);
 
-/// The maximum length of a form with a PromQL query. Grafana may write a thousand names of containers into one.
+/// The maximum length of a form with a PromQL query. Grafana may put a thousand container names into one query.
 pub(super) const QUERY_BYTES_MAX: usize = 64 << 10;
 
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
@@ -58,7 +58,7 @@ pub(super) async fn discard(body: Body) {
     }
 }
 
-/// Parses a body of JSON.
+/// Parses a JSON body.
 pub(super) fn read_json<T: DeserializeOwned>(
     headers: &HeaderMap,
     body: &[u8],
@@ -67,7 +67,7 @@ pub(super) fn read_json<T: DeserializeOwned>(
     serde_json::from_slice(body).map_err(|error| Problem::nonsense(error.to_string()))
 }
 
-/// Parses a body of JSON that may contain a secret. The parser's own errors quote the body, so the error names the
+/// Parses a JSON body that may contain a secret. The parser's own errors quote the body, so the error names the
 /// expected `fields` instead.
 pub(super) fn read_secret_json<T: DeserializeOwned>(
     headers: &HeaderMap,

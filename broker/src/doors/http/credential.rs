@@ -67,7 +67,7 @@ pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signa
     Signature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
 }
 
-/// Returns the token in this cluster's cookie. A broker that is starting does not know which cookie that is. It tells a
+/// Returns the token in this cluster's cookie. A starting broker does not know the cookie's name yet. It tells the
 /// browser to try again, because status 401 would make the page ask for a login.
 pub(super) fn session<'a>(
     headers: &'a HeaderMap,

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 #[derive(Clone, Copy)]
 pub(super) struct Detached;
 
-/// Sends an answer, whose version must be that of the request. Stops when the client closes the connection.
+/// Sends an answer, which must have the HTTP version of the request. Stops when the client closes the connection.
 pub(super) async fn send(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
     answer: Response,

@@ -15,7 +15,7 @@ use utoipa_swagger_ui::Config;
 use super::page::{Asset, CSS, HTML, SCRIPT, no_file};
 use super::problem::Problem;
 
-/// The policy of the web page, except that images may be `data:` addresses. Swagger UI has its icons in its styles.
+/// The web page's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Shows this description in a browser.

@@ -24,7 +24,7 @@ pub(super) const INFO: &str = "info";
 /// The kernel's default period of CPU quotas, in microseconds.
 const CFS_PERIOD_US: f64 = 100_000.0;
 
-/// One series of each container.
+/// The definition of one series that every container has.
 #[derive(Clone, Copy)]
 pub(super) struct Row {
     /// The name of the metric. The name of a counter ends in `_total`.
@@ -160,7 +160,7 @@ fn healthy(seen: &Seen<'_>) -> Option<f64> {
 fn uptime(seen: &Seen<'_>) -> Option<f64> {
     let started_ms = seen.info["started"].as_f64().filter(|ms| *ms > 0.0)?;
     let uptime_ms = positive(seen, VALUE).and(number(seen.payload, "ts"))? - started_ms;
-    // A record from before the newest start has no known uptime.
+    // The uptime is unknown for a record that is older than the container's latest start.
     (uptime_ms >= 0.0).then_some(uptime_ms / 1000.0)
 }
 
@@ -238,7 +238,7 @@ pub(super) fn parse(payload: &[u8], bytes: &mut usize) -> Value {
     serde_json::from_slice(payload).unwrap_or_default()
 }
 
-/// Returns a pattern, if the rights allow to read any of its topics.
+/// Returns the parsed pattern if `rights` allow reading at least one of its topics.
 pub(super) fn readable(rights: &Rights, pattern: &str) -> Option<Pattern> {
     Pattern::new(pattern).ok().filter(|pattern| !rights.readable(pattern).is_empty())
 }

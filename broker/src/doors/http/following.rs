@@ -11,7 +11,7 @@ use aklight_store::reading::Live;
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// The subscriptions of one event stream, and all that it waits for.
+/// The subscriptions of one event stream, and the events that can wake the stream.
 pub(super) struct Following {
     pub(super) store: Access,
     pub(super) live: Live,
@@ -20,7 +20,7 @@ pub(super) struct Following {
     silence_max: Duration,
 }
 
-/// What a stream must do next.
+/// The reason why a stream was woken.
 pub(super) enum Woken {
     /// The log has records that the stream has not looked at.
     Records,

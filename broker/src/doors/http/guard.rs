@@ -11,8 +11,8 @@
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are refused. The broker accepts
 //!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, the
-//!   names in `--http-hosts`, and the host of `--public-url`. A closed broker accepts any name, because such a
-//!   page gets no cookie and is a stranger like any other.
+//!   names in `--http-hosts`, and the host of `--public-url`. A closed broker accepts any name, because the
+//!   attacker's page gets no cookie and so is not logged in.
 //! - A POST must be JSON (see `body`), because a page can send a form or a text to any address without a
 //!   preflight request. The exceptions are a custom metric and the routes below `/messages`, which are made for
 //!   `curl -d`. Browsers send the `Origin` with such a request too, so a page of another site is still refused.
@@ -76,7 +76,7 @@ impl Guard {
             // accepted. The first is `--public-url`, or a name listed in `--http-hosts`. The second is a name that no
             // attacker can own (`knows`); it is accepted only if `Sec-Fetch-Site` confirms that the request is not from
             // another site.
-            // A request with a cookie is not accepted from another port of a listed name, which is another program.
+            // A request with a cookie is refused from another port of a listed name, where another program runs.
             let is_other_port = headers.contains_key(header::COOKIE)
                 && name_of(host) != host
                 && name_of(host).eq_ignore_ascii_case(name);
@@ -122,9 +122,8 @@ impl Guard {
 
 /// Checks a request to a route that accepts any type of content. [`Guard::judge`] must have accepted the request.
 ///
-/// That check accepts every port of a name in `--http-hosts`, because a proxy may hide the port. A page that is not
-/// surely the broker's own must therefore send JSON, which a page of another program cannot do without a preflight
-/// request.
+/// That check accepts every port of a name in `--http-hosts`, because a proxy may hide the port. So a page that may
+/// not be the broker's own must send JSON. A page of another program cannot send JSON without a preflight request.
 pub(super) fn judge_form(headers: &HeaderMap) -> Result<(), Problem> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let from = text("origin").and_then(|origin| Some(origin.split_once("://")?.1));
@@ -141,8 +140,8 @@ pub(super) fn judge_form(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Checks that a GET which takes messages is intended. [`Guard::judge`] must have accepted the request.
 ///
-/// Every browser names itself `Mozilla/…`. A page of another site cannot change that, or add one of the headers below,
-/// without a preflight request. An address that a person types is refused too, because browsers load it in advance.
+/// Every browser's `User-Agent` begins with `Mozilla/`. A page of another site cannot change it, or add one of the
+/// headers below, without a preflight request. A typed address is refused too, because browsers load it in advance.
 pub(super) fn judge_taking(headers: &HeaderMap) -> Result<(), &'static str> {
     let text = |name| headers.get(name).map_or(&[][..], |value| value.as_bytes());
     let is_browser = text("user-agent").starts_with(b"Mozilla/")

@@ -1,18 +1,19 @@
 //! Limits the number of HTTP connections, and of the requests that run at once.
 //!
-//! Each kind of client has its own places ([`Places`]), so that strangers cannot take those of known callers:
+//! Each kind of client has its own pool of connection slots, called places ([`Places`]). So unauthenticated clients
+//! (strangers) cannot take the places of authenticated callers:
 //!
-//! - A new connection is one of at most [`STRANGERS_MAX`]. The connections of an open broker stay there.
+//! - A new connection takes one of [`STRANGERS_MAX`] places. The connections of an open broker stay there.
 //! - A connection that has shown a valid credential moves to the [`KNOWN_MAX`] places of known callers.
 //! - An event stream of the web page moves to the [`STREAMS_MAX`] places of streams.
 //! - A connection that sends, receives or follows messages ([`Turn::Messages`]) moves to the [`MESSAGING_MAX`] places
-//!   of such clients, and stays there.
+//!   of messaging clients, and stays there.
 //!
 //! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
 //! reply.
 //!
 //! Only a few slow requests of each kind run at the same time ([`Turns`]). Even all kinds together cannot occupy
-//! all connections, so health checks are always answered. Requests for messages take none of these turns, because
+//! all connections, so health checks are always answered. Requests for messages are exempt from these limits, because
 //! thousands of them may wait at once.
 //!
 //! `connection` limits how long a connection may last.
@@ -49,20 +50,20 @@ pub(super) const STREAMS_MAX: usize = 32;
 /// some thousand workers that wait.
 pub const MESSAGING_MAX: usize = 16_384;
 
-/// The number of such connections that are allowed even if the system allows few open files.
+/// The number of messaging connections that are allowed even if the system's limit on open files is low.
 const MESSAGING_MIN: usize = 32;
 
-/// The number of open files that HTTP needs. Clients of messages can use up to [`MESSAGING_MAX`] further ones.
+/// The number of open files that HTTP needs. Messaging clients can use up to [`MESSAGING_MAX`] more files.
 pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX + MESSAGING_MIN;
 
-/// A body up to this length is read at once. It has room for ten messages of the usual size.
+/// A body up to this length is read without waiting for a slot. This is enough for ten messages of the usual size.
 pub(super) const SHORT_BODY_BYTES: u64 = 8 << 10;
 
 /// The maximum number of longer bodies in memory. It exceeds [`STRANGERS_MAX`], because the body of a signed request is
 /// read before its sender is known.
 const LONG_BODIES_MAX: usize = 96;
 
-/// The time that a client gets to send a long body before another client may take its place.
+/// The time that a client gets to send a long body before its slot may be given to another client.
 const LONG_BODY_MIN: Duration = Duration::from_secs(5);
 
 /// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
@@ -84,13 +85,13 @@ pub(crate) struct Lease {
 }
 
 struct Held {
-    /// The place that the connection got when it was accepted.
+    /// The slot that the connection got when it was accepted.
     first: Arc<Place>,
     /// The connection's slot in the pool for authenticated callers, once it has moved there.
     known: OnceLock<Arc<Place>>,
     /// The connection's slot in the pool for clients that send or receive messages, once it has moved there.
     messaging: OnceLock<Arc<Place>>,
-    /// The place of the present request's body, if the body is long.
+    /// The slot in the pool for long bodies, if the current request has a long body.
     long_body: Mutex<Option<Place>>,
     /// The account whose connection limit this connection counts towards. The account can change, because a proxy may
     /// use one connection for several accounts.
@@ -101,7 +102,7 @@ struct Held {
 }
 
 impl Lease {
-    /// Returns the place that the connection has now.
+    /// Returns the slot that the connection holds now.
     pub(super) fn place(&self) -> &Arc<Place> {
         self.held.messaging.get().or(self.held.known.get()).unwrap_or(&self.held.first)
     }
@@ -111,8 +112,8 @@ impl Lease {
         self.place().from()
     }
 
-    /// Counts the connection towards the limit of the caller's account, and moves it to the places in `known`. If all
-    /// of them are in use, the connection keeps the place that it has.
+    /// Counts the connection towards the limit of the caller's account, and moves it to a slot in `known`. If no such
+    /// slot is available, the connection keeps its current slot.
     pub(super) fn admit(&self, caller: &Caller, known: &Arc<Places>) -> Result<(), Denial> {
         let Some(name) = caller.account_name() else { return Ok(()) };
         let mut counted = self.held.counted.lock();
@@ -138,19 +139,19 @@ impl Lease {
         }
     }
 
-    /// Turns the connection into an event stream that keeps its place. It does not count as idle any more, unless its
-    /// client stops reading.
+    /// Turns the connection into an event stream that keeps its current slot. It does not count as idle any more,
+    /// unless its client stops reading.
     pub(super) fn begin_stream(&self) {
         self.held.is_stream.store(true, Ordering::Relaxed);
     }
 
-    /// Turns the connection into an event stream, which has a place of its own.
+    /// Turns the connection into an event stream, and releases its slot, because streams have their own pool.
     pub(super) fn extend(&self) {
         self.begin_stream();
         self.place().give_back();
     }
 
-    /// Releases the place of the request's body, when the request is answered or refused.
+    /// Releases the slot of the request's long body. Called when the request is answered or refused.
     pub(super) fn release_body(&self) {
         self.held.long_body.lock().take();
     }
@@ -166,12 +167,12 @@ pub(super) enum Turn {
     Scrapes,
     /// Requests of known callers about accounts and sessions.
     Accounts,
-    /// Logins with a password or a link. Every stranger can send them, so no other kind shares their turns.
+    /// Logins with a password or a link. Anybody can send them, so they share their limit with no other kind.
     Logins,
     /// Requests that send, receive or follow messages or metrics. They may wait for minutes and have bodies of up to
     /// [`body::MESSAGES_BYTES_MAX`]. Only the number of their connections is limited.
     Messages,
-    /// Like [`Self::Questions`], whose turns they share, with a body of up to [`body::QUERY_BYTES_MAX`].
+    /// PromQL requests. They share the limit of [`Self::Questions`], and a body may have [`body::QUERY_BYTES_MAX`].
     Queries,
 }
 
@@ -203,12 +204,12 @@ impl Turns {
         }
     }
 
-    /// Lets clients of messages use `files` open files besides those of [`CONNECTIONS_MAX`].
+    /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
     pub(super) fn allow_messaging(&self, files: usize) {
         self.messaging.set_limit((MESSAGING_MIN + files).min(MESSAGING_MAX));
     }
 
-    /// Moves the connection of a request for messages to the places of such clients. Does nothing for other requests.
+    /// Moves the connection to the pool for messaging clients if its request is for messages. Otherwise does nothing.
     pub(super) fn seat(&self, turn: Option<Turn>, lease: &Lease) -> Result<(), Problem> {
         let messaging = &lease.held.messaging;
         if !matches!(turn, Some(Turn::Messages)) || messaging.get().is_some() {
@@ -224,7 +225,7 @@ impl Turns {
     }
 
     /// Waits for the whole body of a request and returns it. `content` can be read again afterwards. A long body takes
-    /// a place until [`Lease::release_body`] is called.
+    /// a slot until [`Lease::release_body`] is called.
     pub(super) async fn read_body(
         &self,
         turn: Option<Turn>,

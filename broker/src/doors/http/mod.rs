@@ -7,7 +7,7 @@
 //! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`:
 //!   `families`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
-//! - `/api/…`: records, and what people do about alerts: `api`
+//! - `/api/…`: records, and users' actions on alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `POST /`: the API of Amazon SQS: `sqs`
@@ -100,7 +100,7 @@ pub(crate) struct Common {
     gate: Arc<Gate>,
     config: HttpConfig,
     guard: Guard,
-    /// The places of the connections of known callers.
+    /// The pool of connection slots for authenticated callers.
     known: Arc<Places>,
     turns: Turns,
     events: Arc<Events>,
@@ -120,7 +120,7 @@ impl Common {
         self.started.get().ok_or_else(Problem::starting)
     }
 
-    /// Admits a client. While the store is starting, the gate decides with the accounts that it has.
+    /// Authenticates a client. While the store is starting, the gate uses the accounts that it knows so far.
     async fn admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
         match self.started.get() {
             Some(store) => store.admit(attempt).await,
@@ -198,7 +198,7 @@ impl HttpDoor {
         Self { router: routes::router(&shared, |_| true), plain, shared, stopping }
     }
 
-    /// Lets clients of messages use `files` open files besides those of [`CONNECTIONS_MAX`].
+    /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
     pub fn allow_messaging(&self, files: usize) {
         self.shared.turns.allow_messaging(files);
     }

@@ -15,7 +15,7 @@ use super::problem::Problem;
 const REFUSAL: &str =
     "this broker accepts only TLS (--tls required): use https://, or give the program --ca";
 
-/// Returns `health` with a refusal for all other paths.
+/// Returns a router that serves the routes in `health` and refuses all other paths.
 pub(super) fn routes(health: Router, gate: Arc<Gate>) -> Router {
     health.fallback(move |ConnectInfo(lease): ConnectInfo<Lease>| {
         gate.refuse(lease.from(), "HTTP in plain text", &Denial::Forbidden(REFUSAL.to_owned()));

@@ -67,7 +67,7 @@ impl Problem {
         answer
     }
 
-    /// Makes a temporary failure say when to try again.
+    /// Adds a `Retry-After` time to the error if it is a temporary failure.
     pub(super) fn with_retry_after(self) -> Self {
         let is_passing = self.status == StatusCode::SERVICE_UNAVAILABLE;
         Self { wait: self.wait.or(is_passing.then_some(Duration::ZERO)), ..self }

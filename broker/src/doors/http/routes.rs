@@ -31,7 +31,7 @@ pub struct Route {
     pub method: &'static str,
     /// The path. `{name}` stands for one level, and `{*name}` for all further levels.
     pub path: &'static str,
-    /// What a client of a closed broker needs.
+    /// The credential and rights that the route requires if the broker is closed, that is, if clients must log in.
     pub needs: Needs,
     turn: Option<Turn>,
     handler: MethodRouter<Shared>,
@@ -188,7 +188,7 @@ pub(super) fn router(shared: &Shared, wanted: impl Fn(&str) -> bool) -> Router {
 }
 
 impl Route {
-    /// Makes the requests of this route wait for a turn, because they may take long.
+    /// Limits how many requests of this route run at once, because they may take long. `turn` selects the limit.
     fn among(self, turn: Turn) -> Self {
         Self { turn: Some(turn), ..self }
     }

@@ -1,7 +1,7 @@
-//! Kafka's record batches (magic number 2), and their records as ours.
+//! Converts between Kafka's record batches (magic number 2) and AKLight's records.
 //!
-//! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. Two
-//! headers keep what our records cannot say otherwise: [`EMPTY_KEY`] and [`NULL_HEADER`]. Kafka clients never see them.
+//! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. The
+//! headers [`EMPTY_KEY`] and [`NULL_HEADER`] mark an empty key and a null header value. Kafka clients never see them.
 
 use std::borrow::Cow;
 
@@ -51,7 +51,7 @@ pub struct Batch<'a> {
     pub producer: Option<Producer>,
     /// The number of records, at least 1.
     pub count: u32,
-    /// The least number of bytes that the batch counts for in its request, because of its compression.
+    /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
     pub(super) effort: usize,
     records: Cow<'a, [u8]>,
 }

@@ -36,7 +36,7 @@ const WORK_BYTES_MAX: usize = 2 << 20;
 /// An upper bound for the memory that one partition of a waiting Produce request takes, in bytes.
 const ITEM_BYTES: usize = 512;
 
-/// How long the queued requests of a client that has left are still carried out. It may have committed an offset.
+/// How long queued requests are still processed after their client has left. One of them may commit an offset.
 const LAST_WORK: Duration = Duration::from_secs(1);
 
 enum Work {
@@ -50,7 +50,7 @@ enum Work {
 /// A queued request, and the permit that counts its size against the connection's memory limit.
 type Queued = (Work, OwnedSemaphorePermit);
 
-/// Serves one client, which has connected to the listener with this number.
+/// Serves one client. `listener` is the index of the listener that accepted the client.
 ///
 /// # Errors
 /// When the client has left, was refused, or has broken the protocol.
@@ -165,7 +165,7 @@ async fn answer(
                     None => {}
                 }
             }
-            // A client would stay with a broker that is cut off, and wait for records. So it is sent to the others.
+            // This broker cannot reach a majority. Closing the connection makes the client try another broker.
             Work::Other(..) if !client.access.hears_majority() => break,
             Work::Other(frame, _large) => {
                 let (header, request) = decode(&frame)?;

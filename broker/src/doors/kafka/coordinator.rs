@@ -1,7 +1,7 @@
 //! The groups that this broker coordinates, in memory.
 //!
 //! A stable group is also saved in the metadata. A new coordinator continues with it, so its members need not join
-//! again. There is no timer: each request moves its group on, and a request that waits does so repeatedly.
+//! again. There is no timer: each request checks the timeouts of its group, and a waiting request does so repeatedly.
 
 use std::collections::HashMap;
 
@@ -26,7 +26,7 @@ pub(super) struct Coordinator {
 struct Term {
     /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
     number: u64,
-    /// When this broker became the coordinator. The members of saved groups count as heard at that time.
+    /// When this broker became the coordinator. It counts as the last heartbeat of the members of saved groups.
     since_ms: u64,
     groups: HashMap<String, Group>,
 }
@@ -73,7 +73,7 @@ impl Coordinator {
         result
     }
 
-    /// Forgets the groups without members. Returns whether there is memory for `bytes` more of this account.
+    /// Forgets the groups without members. Returns whether this account may use `bytes` more memory.
     pub(super) fn make_room(&self, account: &str, bytes: usize) -> bool {
         let (now_ms, mut used, mut own) = (millis(self.began.elapsed()), bytes, bytes);
         if let Some(term) = &mut *self.term.lock() {

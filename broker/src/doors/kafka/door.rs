@@ -1,4 +1,4 @@
-//! The state that all Kafka connections share, and what a request knows about its client.
+//! The state that all Kafka connections share, and the state of one client.
 
 use std::io;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const OTHERS_BYTES: usize = 128 << 20;
 /// A request or a response counts as large above this size, in bytes.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
 
-/// The number of Produce requests that may be unpacked at once. A small one can take 48 MiB until the store has it.
+/// The number of Produce requests that may be decompressed at once. A small one can take 48 MiB until it is stored.
 const UNPACKING_MAX: usize = 8;
 
 /// The state that all Kafka connections share.
@@ -67,14 +67,14 @@ impl KafkaDoor {
 pub(super) struct Client {
     pub(super) door: Arc<KafkaDoor>,
     pub(super) access: Access,
-    /// The number of the listener that the client has connected to.
+    /// The index of the listener that the client has connected to.
     pub(super) listener: usize,
     /// The client's IP address.
     pub(super) host: String,
     pub(super) firsts: Mutex<Firsts>,
 }
 
-/// A broker as a client reaches it.
+/// A broker's id, and the address at which a client reaches it.
 pub(super) struct Node {
     pub(super) id: i32,
     pub(super) host: String,
@@ -86,8 +86,8 @@ pub(super) fn node_id(broker: BrokerId) -> i32 {
 }
 
 impl Client {
-    /// Returns the live brokers that serve Kafka clients, in the order of their ids. Each is named by its listener with
-    /// the same number as the client's, so a client outside a container network is told the outside addresses.
+    /// Returns the live brokers that serve Kafka clients, ordered by id. Each address is that of the listener with the
+    /// same index as the client's listener. So a client outside a container network is told the outside addresses.
     pub(super) fn nodes(&self) -> Vec<Node> {
         let me = self.access.broker_and_leader().0;
         let mut brokers = self.access.kafka_addresses();

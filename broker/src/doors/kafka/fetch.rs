@@ -27,7 +27,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// The limit that replaces `BYTES_MAX` while other connections use all the memory for large responses.
 const BYTES_MIN: usize = 64 << 10;
 
-/// The number of partitions of patterns for which a connection remembers how far it has searched.
+/// The maximum number of (pattern, partition) pairs for which a connection remembers how far it has searched.
 const SEARCHED_MAX: usize = 4096;
 
 /// The two parts of the pause before a response is built again. The first applies once for each partition of the
@@ -39,7 +39,7 @@ const PAUSE_FOR_MORE: Duration = Duration::from_millis(20);
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 
-/// What a connection remembers between two fetches.
+/// The state that a connection keeps between two fetches.
 #[derive(Default)]
 pub(super) struct Fetching {
     /// For each pattern and partition, the range of offsets that is known to have no matching record. The range begins
@@ -264,7 +264,7 @@ async fn offset_at(
     Ok(found)
 }
 
-/// Answers OffsetForLeaderEpoch. Clients see only committed records, so no position of theirs is ever cut off.
+/// Answers OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
 pub(super) async fn end_of_epoch(client: &Client, topics: Topics<'_, i32>, out: &mut Out) {
     let caught_up = client.access.before_comparing().await;
     let partitions = client.access.partitions();

@@ -1,4 +1,4 @@
-//! Decides with which batch an idempotent producer may begin in a partition that does not know it.
+//! Decides which batch a partition accepts as the first one from an idempotent producer that it does not know.
 //!
 //! A partition remembers a limited number of producers. When it has reached that limit, an unknown producer may be a
 //! forgotten one, so the partition accepts any sequence number from it. But the batch may also have overtaken an earlier
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The maximum number of producers that a connection remembers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// How long a batch holds back later ones without being sent again. Another broker may have stored it meanwhile.
+/// How long a refused batch blocks later batches if it is not sent again. Another broker may have stored it meanwhile.
 const HOLD: Duration = Duration::from_secs(60);
 
 /// The id of a producer in the store, and a partition.

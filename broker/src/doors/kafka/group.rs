@@ -67,12 +67,12 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Returns what the member has said for a protocol, or `None` if it does not support it.
+    /// Returns the metadata that the member sent for a protocol, or `None` if it does not support the protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, bytes)| &bytes.0[..])
     }
 
-    /// Returns the topics of a consumer. Its metadata begins with a version number and the list of them.
+    /// Returns the topics of a consumer. Its metadata begins with a version number and the list of its topics.
     fn topics(&self, protocol: &str) -> Option<BTreeSet<&str>> {
         let mut reader = Reader { rest: self.metadata(protocol)?.get(2..)?, version: 0 };
         Some(reader.list(Reader::string)?.collect())
@@ -83,7 +83,7 @@ impl Member {
         self.subscription_bytes().max(RESERVED_BYTES) + self.assignment.0.len().max(RESERVED_BYTES)
     }
 
-    /// Returns the size of what the member has sent when it joined, in bytes.
+    /// Returns the size in bytes of the data that the member sent when it joined.
     pub(super) fn subscription_bytes(&self) -> usize {
         let protocols = self.protocols.iter().map(|(name, bytes)| 64 + name.len() + bytes.0.len());
         let names = self.client_id.len() + self.instance.as_ref().map_or(0, String::len);
@@ -236,7 +236,7 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the assignments if the member is the leader. Returns the member's own, or `None` if it must wait for them.
+    /// Stores the assignments if the member is the leader. Returns the member's assignment, or `None` if it must wait.
     pub(super) fn sync<'a>(
         &mut self,
         who: Who<'_>,
@@ -271,7 +271,7 @@ impl Group {
         }
     }
 
-    /// Checks that a client may commit offsets. One that is no member may do so only if the group has no members.
+    /// Checks that a client may commit offsets. A non-member may do so only if the group has no members.
     pub(super) fn check_commit(&mut self, who: Who<'_>, now_ms: u64) -> Result<(), Code> {
         if who.generation < 0 && self.members.is_empty() {
             return Ok(());

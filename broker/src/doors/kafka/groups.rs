@@ -1,4 +1,4 @@
-//! The requests about the members of groups. A group's id is a consumer id, and needs the right to use it.
+//! The requests about the members of groups. A group's id is a consumer id, and the client needs the right to use it.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl Client {
         self.door.coordinator.with((self.access.metadata_term(), id), load, act)
     }
 
-    /// Checks that the coordinator has memory for `bytes` more. The client tries again after the error.
+    /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client try again.
     fn check_room(&self, bytes: usize) -> Result<(), Code> {
         let has_room =
             bytes == 0 || self.door.coordinator.make_room(self.access.caller().name(), bytes);
@@ -252,7 +252,7 @@ pub(super) async fn sync(
         )?;
         let sync = |group: &mut Group, now_ms| group.sync(who, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(who.group, sync).await?;
-        // A static member has a new id after a restart, although the leader sends no assignments.
+        // The group is saved for a static member too, because it gets a new id after a restart without a rebalance.
         if assignments.len() > 0 || who.instance.is_some() {
             client.save_members(who.group, &saved).await;
         }

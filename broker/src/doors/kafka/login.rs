@@ -1,6 +1,6 @@
 //! The beginning of a connection: ApiVersions, and the login with SASL/PLAIN (RFC 4616).
 //!
-//! A client of an open broker may log in too. Any other request ends this phase, and is refused by a closed broker.
+//! A client of an open broker may log in too. Any other request ends this phase, and a closed broker refuses it.
 
 use std::io;
 use std::net::IpAddr;

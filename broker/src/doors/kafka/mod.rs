@@ -8,8 +8,8 @@
 //!                                  └─ offsets    committed offsets
 //! ```
 //!
-//! A Kafka topic is a topic or a pattern of ours (`names`). Every valid name exists, and has all partitions of the
-//! cluster. Every broker accepts records and reads for every partition. `docs/kafka.md` lists what differs from Kafka.
+//! A Kafka topic is an AKLight topic or pattern (`names`). Every valid name exists, and has all partitions of the
+//! cluster. Every broker accepts writes and reads for every partition. `docs/kafka.md` lists what differs from Kafka.
 
 pub mod batch;
 mod code;

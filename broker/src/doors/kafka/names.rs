@@ -14,7 +14,7 @@ pub(super) const NAME_BYTES_MAX: usize = 249;
 
 const WILDCARDS: [(&str, &str); 2] = [("+", "_any_"), ("#", "_all_")];
 
-/// Returns the topic or pattern that a client means.
+/// Translates a Kafka topic name into an AKLight topic or pattern.
 pub(super) fn pattern_of(name: &str) -> Result<Pattern, Refusal> {
     let invalid = |why: &dyn std::fmt::Display| Refusal::new(INVALID_TOPIC, why.to_string());
     if name.contains(['/', '+', '#']) {

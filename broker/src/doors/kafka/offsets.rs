@@ -1,5 +1,5 @@
-//! OffsetCommit and OffsetFetch. All offsets of a group are one saved state in the metadata, so they survive any
-//! broker. They may go back.
+//! OffsetCommit and OffsetFetch. All offsets of a group are one saved state in the metadata, so they survive the loss
+//! of any broker. A commit may move an offset backwards.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Produce and InitProducerId.
 //!
 //! The records of a request are passed to their partitions at once, and the answer is built when they are stored. So a
-//! client can have several requests on their way. A batch is checked completely before any of its records is added.
+//! client can have several requests in flight. A batch is checked completely before any of its records is added.
 //!
 //! Kafka numbers the records of an idempotent producer for each topic and partition. Each such pair is therefore a
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `firsts` handles the producers
@@ -31,7 +31,7 @@ use super::wire::Out;
 /// which holds 32 MiB.
 const STORED_BYTES_MAX: usize = 24 << 20;
 
-/// Upper bounds for the bytes that the log adds to a record, and for those of a batch's topic and producer.
+/// Upper bounds for the bytes that the log adds to each record, and to each batch for its topic and producer.
 const RECORD_COST: usize = 24;
 const BATCH_COST: usize = 400;
 
@@ -49,7 +49,7 @@ struct Added {
 
 type Admission = Result<Added, Refusal>;
 
-/// A request whose records are on their way.
+/// A request whose records are being stored.
 pub(super) struct Produced {
     /// About how many bytes the records take without compression.
     pub(super) bytes: usize,
@@ -122,7 +122,7 @@ impl Adding<'_> {
     fn add(&mut self, topic: &str, index: i32, bytes: &[u8]) -> Result<Added, Refusal> {
         let partition = PartitionId(index.cast_unsigned());
         let room = self.room.checked_sub(BATCH_COST).ok_or_else(too_much)?;
-        // A batch that is refused uses up the room too, so that one request cannot cause endless decompression.
+        // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = Batch::read(bytes, room).inspect_err(|_| self.room = 0)?;
         let mut cost = batch.size();
         let checked = batch.for_each(|entry| {

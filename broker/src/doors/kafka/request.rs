@@ -49,7 +49,7 @@ pub struct Header<'a> {
     pub client_id: &'a str,
 }
 
-/// A member of a group, as it names itself.
+/// The fields with which a member of a group identifies itself in a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Who<'a> {
     pub group: &'a str,
@@ -76,7 +76,7 @@ pub struct Join<'a> {
     pub protocols: List<'a, (&'a str, &'a [u8])>,
 }
 
-/// A request. The items of partitions begin with the partition's number.
+/// A request. Each tuple that describes a partition begins with the partition's number.
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
     Produce { is_transactional: bool, acks: i16, topics: Topics<'a, (i32, &'a [u8])> },

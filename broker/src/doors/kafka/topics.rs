@@ -55,7 +55,7 @@ pub(super) async fn metadata(
     out: &mut Out,
 ) {
     for topic in names.iter().filter(|_| creates).flat_map(Clone::clone).flat_map(topic_of) {
-        // The topic can be used without being created, so a failure only ends the attempts.
+        // A failure ends the loop but is not reported, because a topic can be used without being created.
         if client.access.announce_topic(&topic).await.is_err() {
             break;
         }

@@ -12,7 +12,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed to tell.
 ///
 /// # Errors
-/// When the length is so large that the client must speak another protocol.
+/// When the length is so large that the client is evidently speaking another protocol.
 pub fn length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
     if bytes.first().is_some_and(|highest| *highest >= 0x10) {
         let text = "its bytes are not a Kafka request";
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
         usize::try_from(self.varint()?).map_or(Some(None), |length| self.take(length).map(Some))
     }
 
-    /// Reads a field that exists from a version on. Returns its default in older versions.
+    /// Reads a field that was added in a given version. Returns its default in older versions.
     pub fn since<T: Default>(
         &mut self,
         version: i16,
@@ -217,7 +217,7 @@ impl Out {
         self.i32(i32::try_from(count).unwrap_or(i32::MAX))
     }
 
-    /// A text that is too long is cut.
+    /// Writes a string. A text that is too long is truncated.
     pub fn string(&mut self, text: &str) -> &mut Self {
         let text = &text[..text.floor_char_boundary(i16::MAX as usize)];
         self.put(&(text.len() as u16).to_be_bytes(), text.as_bytes())
@@ -234,7 +234,7 @@ impl Out {
         self.put(&(bytes.len() as u32).to_be_bytes(), bytes)
     }
 
-    /// Writes the field `throttle_time_ms`, which exists from a version on. It is always 0.
+    /// Writes the field `throttle_time_ms` if the version is at least `since`. The value is always 0.
     pub fn throttle(&mut self, since: i16) -> &mut Self {
         self.since(since).i32(0)
     }

@@ -53,7 +53,7 @@ enum Then {
     Close,
 }
 
-/// What the connection's task does next: process a command, send records to subscriptions, or end.
+/// The next action of the connection's task: process a command, send records to subscriptions, or end.
 enum Wake {
     Work(Queued),
     Push,

@@ -27,7 +27,7 @@ impl Held {
         self.receipts.is_empty()
     }
 
-    /// Remembers a receipt. It replaces those of earlier attempts.
+    /// Remembers a receipt. It replaces the receipts of earlier attempts at the same messages.
     pub(super) fn add(&mut self, queue: &QueueName, receipt: Receipt) {
         self.remove(queue, receipt);
         self.insert(queue, receipt.ids(), receipt.attempt);

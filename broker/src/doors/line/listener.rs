@@ -1,11 +1,11 @@
 //! Accepts the connections of clients, up to a maximum number.
 //!
 //! When the maximum is reached, a new connection replaces a less useful one, for example a quiet one ([`Places`]). The
-//! replaced connection receives the reason and is closed. If there is none to replace, the new connection receives an
+//! replaced connection receives the reason and is closed. If no connection can be replaced, the new one receives an
 //! error line and is closed.
 //!
-//! On a closed broker, a connection also needs a place in a small lobby until it has logged in. This bounds the memory
-//! that strangers can take, and keeps them from using up the places of known clients.
+//! On a closed broker, a connection also needs a slot in a small pool (the lobby) until it has logged in. This bounds
+//! the memory that unauthenticated clients can take, and keeps them from using up the slots of known clients.
 //!
 //! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client leaves,
 //! the replies that are due are still written. When the replies cannot be written, the broker stops reading from the
@@ -50,8 +50,8 @@ const REFUSALS_MAX: usize = 64;
 /// The maximum number of connections to a closed broker that have not logged in yet. One takes up to 30 KiB with TLS.
 const LOBBY_MAX: usize = 256;
 
-/// How long a connection may stay in a full lobby. A login with TLS takes less, even between two continents. Before
-/// that, a connection is replaced only if its address has more than its share of the lobby.
+/// How long a connection may take to log in when the lobby is full. A login with TLS takes less, even between two
+/// continents. Within this time, a connection is replaced only if its address has more than its share of the lobby.
 const LOBBY_TIME: Duration = Duration::from_secs(1);
 
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
@@ -160,7 +160,7 @@ pub async fn serve(
     }
 }
 
-/// Serves a new connection. `in_lobby` is its place among those that have not logged in, if the broker is closed.
+/// Serves a new connection. If the broker is closed, `in_lobby` is the slot that the connection holds until it logs in.
 async fn converse_on(
     socket: TcpStream,
     acceptor: &Acceptor,
@@ -205,7 +205,7 @@ async fn enter(
     log_in(reading, writing, door, place).await
 }
 
-/// Makes both halves of a connection record the client's activity in its place.
+/// Makes both halves of a connection record the client's activity in the connection's slot.
 fn noting<R, W>((reading, writing): (R, W), place: &Arc<Place>) -> (Reading, Writing)
 where
     R: AsyncRead + Send + Sync + Unpin + 'static,
@@ -244,7 +244,7 @@ async fn log_in(
     door: &LineDoor,
     place: &Place,
 ) -> io::Result<Option<Client>> {
-    // A connection that has not logged in gives its place to any other client that needs it.
+    // A connection that has not logged in may be evicted for any other client that needs its slot.
     place.serve(false);
     let admitted = tokio::select! {
         biased;

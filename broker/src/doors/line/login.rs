@@ -1,7 +1,7 @@
 //! The beginning of a connection to a closed broker: the client must send `AUTH` before anything else.
 //!
-//! Until it has, the connection has one small buffer and no task of its own. A stranger can send a few KiB, for a few
-//! seconds, and try one credential. Other lines are answered with an error, so that a person in `nc` learns what to do.
+//! Until then, the connection has one small buffer and no task of its own. The client can send a few KiB, for a few
+//! seconds, and try one credential. Other lines are answered with an error, so that a user of `nc` learns what to do.
 
 use std::io::{self, Cursor};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use super::intake::Reading;
 use super::outbox::Writing;
 use super::refusal;
 
-/// The maximum number of bytes that a client may send before it is known. An `AUTH` line has less than 1 KiB.
+/// The maximum number of bytes that a client may send before it has logged in. An `AUTH` line has less than 1 KiB.
 const BYTES_MAX: usize = 4096;
 
 /// The maximum number of other lines before `AUTH`. A program that sends no `AUTH` is then disconnected.

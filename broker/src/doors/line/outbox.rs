@@ -158,7 +158,7 @@ impl Outbox {
                 Err(_) => return self.cut_off(written).await,
             }
         }
-        // TLS keeps the bytes that the socket has not taken until it is flushed.
+        // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.
         match timeout(self.stalled_max, self.socket.flush()).await {
             Ok(flushed) => flushed?,
             Err(_) => return self.cut_off(written).await,

@@ -27,7 +27,7 @@ use crate::places::Place;
 /// The reason in the history of a message whose worker has left.
 const LEFT: &str = "the worker closed its connection";
 
-/// The state of one connection as a worker of queues.
+/// The state that a connection needs for the queue commands of a worker.
 pub(super) struct Worker {
     store: Access,
     unread: Arc<Unread>,
@@ -123,7 +123,7 @@ impl Worker {
         Ok(self.store.queue(name))
     }
 
-    /// Returns `None` if the client has left.
+    /// Answers a RECEIVE. Returns `None` if the client has left.
     async fn receive(
         &mut self,
         queue: &Queue,
@@ -266,7 +266,7 @@ impl Worker {
     }
 }
 
-/// Returns about the memory that a message takes.
+/// Returns the approximate memory that a message takes, in bytes.
 fn size(task: &Task<'_>) -> usize {
     let headers = task.extras.headers().map(|(name, value)| name.len() + value.len());
     task.group.len() + task.payload.len() + headers.sum::<usize>()

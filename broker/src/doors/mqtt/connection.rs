@@ -43,13 +43,13 @@ const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// How often a changed session is saved, and the other members of its groups are checked.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How long a turn takes further packets from an account with a rate limit. Their acknowledgements wait for its end.
+/// How long one turn keeps taking packets from a rate-limited account. They are acknowledged only when the turn ends.
 const PACED_TURN: Duration = Duration::from_millis(20);
 
 /// The number of reads with which an ending connection looks for the client's DISCONNECT.
 const LAST_READS: usize = 16;
 
-/// How long a client gets to read its last packets. A refused one may have to read thousands before it sees the reason.
+/// How long a client gets to read its last packets. A refused client may find the reason behind thousands of others.
 const FAREWELL: Duration = Duration::from_secs(1);
 const FAREWELL_REFUSED: Duration = Duration::from_secs(10);
 
@@ -73,7 +73,7 @@ struct Connection {
     silence_max: Option<Duration>,
     /// The length of the output that does not depend on an unsaved state.
     safe_bytes: usize,
-    /// Whether the session in memory is ahead of what the client was told, because a save has failed.
+    /// Whether a save has failed. The session in memory then has changes that the client was never told about.
     is_unsaved: bool,
 }
 
@@ -200,7 +200,7 @@ impl Connection {
         Ok(self.save().await?)
     }
 
-    /// Takes a packet and those that have arrived with it, and stores their messages.
+    /// Processes a packet and the packets that arrived with it, and stores their messages.
     async fn take(&mut self, first: Frame) -> Result<(), End> {
         let (mut next, mut taken, mut has_ends) = (Some(first), Ok(()), false);
         let until = self.access.caller().is_paced().then(|| Instant::now() + PACED_TURN);

@@ -1,4 +1,4 @@
-//! Sends messages to a client, and follows those that are in flight.
+//! Sends messages to a client, and tracks the messages that are in flight.
 //!
 //! ```text
 //! in flight on the last connection ─┐
@@ -33,10 +33,10 @@ const LISTED_MAX: usize = 8192;
 /// Why a record is read by its position.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Turn {
-    /// It was in flight with this packet identifier.
+    /// The record was in flight on the last connection, with this packet identifier.
     Again(u16),
-    /// It is owed to the subscription of `Deliverer::listing`. The offset is where it was first stored, which does not
-    /// change when retention moves it.
+    /// It is a retained or newest record for the subscription in `Deliverer::listing`. The offset is where the record
+    /// was first stored, and does not change when retention moves the record.
     Owed(Offset),
     New,
 }
@@ -44,19 +44,19 @@ enum Turn {
 #[derive(Default)]
 pub(super) struct Deliverer {
     pub(super) subscriptions: Subscriptions,
-    /// The filters of the subscriptions that are owed retained or newest records.
+    /// The filters of the subscriptions that must still get their retained or newest records.
     owed: BTreeSet<String>,
     /// The filter whose records are in `listed`, and the first offset of each partition when they were listed.
     listing: Option<(String, Vec<Offset>)>,
     listed: VecDeque<(Turn, Delivery)>,
-    /// The first record of that filter that had no room in `listed`.
+    /// The first record of the filter in `listing` that did not fit into `listed`.
     unlisted: Option<Position>,
     assigned: VecDeque<(Turn, Delivery)>,
     loaded: VecDeque<(Turn, Loaded)>,
     /// The messages of shared subscriptions that the client is done with, each with its filter.
     pub(super) finished: Vec<(String, Position)>,
     last_id: u16,
-    /// Whether a new record goes before one of a shared subscription. The two take turns.
+    /// Whether a new record is sent before a record of a shared subscription. The two kinds alternate.
     prefers_new: bool,
 }
 
@@ -90,7 +90,7 @@ impl Deliverer {
         this
     }
 
-    /// Notes that a subscription is owed its retained or newest records.
+    /// Notes that a subscription must still get its retained or newest records.
     pub(super) fn owe(&mut self, filter: &str) {
         self.stop_listing(filter);
         self.owed.insert(filter.to_owned());
@@ -113,7 +113,7 @@ impl Deliverer {
         self.assigned.push_back((Turn::New, delivery));
     }
 
-    /// Drops the messages that wait for a subscription, which has ended.
+    /// Drops the pending messages of a subscription that has ended.
     pub(super) fn forget(&mut self, filter: &str) {
         self.stop_listing(filter);
         self.owed.remove(filter);
@@ -167,7 +167,7 @@ impl Deliverer {
         Ok(count)
     }
 
-    /// Lists the records of the next subscription that is owed some, when the previous list is sent.
+    /// Once `listed` is empty, fills it with the retained or newest records of the next subscription in `owed`.
     fn list(&mut self, access: &Access, session: &mut Session) {
         if !self.listed.is_empty() {
             return;
@@ -201,7 +201,7 @@ impl Deliverer {
         } else {
             (access.retained(&pattern, &ends), Source::Plain)
         };
-        // A record in the session's backlog is sent from there. Otherwise it would overtake older records of its topic.
+        // A record in the session's backlog is not listed, so that it does not overtake older records of its topic.
         let is_in_backlog = |nth: usize, offset: u64| {
             offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
         };
@@ -341,7 +341,7 @@ impl Deliverer {
         }
     }
 
-    /// Takes PUBACK, PUBREC or PUBCOMP.
+    /// Handles a PUBACK, PUBREC or PUBCOMP packet.
     pub(super) fn acknowledge(
         &mut self,
         session: &mut Session,

@@ -10,7 +10,7 @@ use super::reason::{MALFORMED_PACKET, PACKET_TOO_LARGE, Reason};
 pub(super) enum End {
     /// The client has sent DISCONNECT with this reason code.
     Left(u8),
-    /// The network has failed, or the client has left without a word.
+    /// The network has failed, or the client has closed the connection without DISCONNECT.
     Broken(io::Error),
     /// The broker ends the connection, and the client has done nothing wrong.
     Ended(Reason),

@@ -16,8 +16,8 @@ use super::session::Session;
 /// The kind of saved state.
 pub(super) const SESSION: &str = "mqtt";
 
-/// How long a new connection waits for one at another broker to release the session. A client that has just sent
-/// DISCONNECT there must not have its will published.
+/// How long a new connection waits for the old connection at another broker to release the session. A client that has
+/// just sent DISCONNECT there must not have its will published.
 const RELEASE_WAIT: Duration = Duration::from_millis(250);
 
 /// How often a connection tries to take a session that is being changed elsewhere.
@@ -119,8 +119,8 @@ impl Held {
         if self.saved.replace(Some(old), new).await? { Ok(()) } else { Err(Reason::taken_over()) }
     }
 
-    /// Ends the connection's hold. Stores the will, or leaves it to the store if it has a delay. `session` is `None` if
-    /// the saved one must stay as it is. Returns false if the saved session differs from the one in memory.
+    /// Releases the session. Publishes the will, or leaves that to the store if the will has a delay. If `session` is
+    /// `None`, the saved session is kept. Returns false if the saved session differs from the one in memory.
     pub(super) async fn release(
         self,
         access: &Access,

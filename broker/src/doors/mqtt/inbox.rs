@@ -21,8 +21,8 @@ use super::session::Session;
 use super::subscriptions::Subscriptions;
 use super::{headers, names};
 
-/// The maximum number of messages with QoS 2 that a client has not released. Their sequence numbers must stay within
-/// those that a partition remembers.
+/// The maximum number of messages with QoS 2 that a client has not released with PUBREL. Their sequence numbers must
+/// stay within the range that a partition remembers.
 pub(super) const RECEIVE_MAX: usize = 4096;
 
 /// The messages of a client that are not stored yet.
@@ -35,7 +35,7 @@ pub(super) struct Inbox {
     answers: Vec<Answer>,
 }
 
-/// A packet that is due when the messages are stored.
+/// An acknowledgement that is sent when the messages are stored.
 struct Answer {
     kind: u8,
     id: u16,
@@ -43,7 +43,7 @@ struct Answer {
     result: Result<Option<PartitionId>, Reason>,
 }
 
-/// What a message is published with.
+/// The state of the client that publishes a message.
 pub(super) struct Publisher<'a> {
     pub(super) access: &'a Access,
     pub(super) session: &'a mut Session,
@@ -54,7 +54,7 @@ pub(super) struct Publisher<'a> {
 }
 
 impl Inbox {
-    /// Takes a PUBLISH packet.
+    /// Handles a PUBLISH packet.
     ///
     /// # Errors
     /// When the connection must end. That is also the only way to refuse a message with QoS 0, or in MQTT 3.
@@ -148,7 +148,7 @@ impl Inbox {
         Ok(partition)
     }
 
-    /// Takes a PUBREL packet.
+    /// Handles a PUBREL packet.
     pub(super) fn release(&mut self, session: &mut Session, id: u16) {
         let is_known = session.received.remove(&id).is_some();
         session.must_save |= is_known;
@@ -166,11 +166,11 @@ impl Inbox {
         self.writer.is_none() && self.answers.is_empty()
     }
 
-    /// Stores the messages, and appends their answers to `out`. The session must be saved before. Returns the number
+    /// Stores the messages, and appends their answers to `out`. The session must be saved first. Returns the number
     /// of messages.
     ///
     /// # Errors
-    /// When it is not certain that all are stored. The client sends those without an answer on its next connection.
+    /// When some messages may not be stored. The client resends the unanswered messages on its next connection.
     pub(super) async fn store(&mut self, peer: &Peer, out: &mut Vec<u8>) -> Result<u64, Reason> {
         let (answers, mut failed) = (std::mem::take(&mut self.answers), HashMap::new());
         if let Some(mut writer) = self.writer.take() {

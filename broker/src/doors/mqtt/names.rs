@@ -1,4 +1,4 @@
-//! Translates between MQTT's topics and ours, and reads topic filters.
+//! Translates between MQTT's topics and AKLight's topics, and parses topic filters.
 //!
 //! Our topics have no empty level and no `|`. An empty level is stored as `%`, and `|` as `%7C`. A text that already
 //! looks like one of these gets `25` after its percent sign. All other text stays as it is.
@@ -16,7 +16,7 @@ pub(super) const LAST: &str = "$last/";
 /// The prefix of a shared subscription. The name of the group follows.
 const SHARE: &str = "$share/";
 
-/// What a subscription delivers.
+/// The kind of a subscription, which the prefix of its filter selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Plain,

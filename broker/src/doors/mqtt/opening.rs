@@ -28,7 +28,7 @@ use super::session::Session;
 use super::{headers, names};
 use crate::doors::framed::{Input, LOGIN_WAIT, Output, millis};
 
-/// The maximum length of a packet after CONNECT in bytes, which is that of a record in every protocol.
+/// The maximum length of a packet after CONNECT, in bytes. It equals the limit for a record in every protocol.
 pub(super) const PACKET_BYTES_MAX: usize = LINE_BYTES_MAX;
 
 /// The maximum length of a client id in bytes.
@@ -73,7 +73,7 @@ pub(super) async fn open(
             }
             peer.refuse(&mut output.bytes, &reason);
             output.close().await?;
-            // The audit log has recorded a refused login.
+            // A refused login needs no warning, because the audit log has already recorded it.
             let is_login = matches!(reason.code, BAD_USER_NAME_OR_PASSWORD | NOT_AUTHORIZED);
             let kind =
                 if is_login { io::ErrorKind::PermissionDenied } else { io::ErrorKind::InvalidData };

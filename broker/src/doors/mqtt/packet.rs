@@ -12,7 +12,7 @@ use super::properties::{
 };
 use super::reason::{Reason, SUCCESS, UNSUPPORTED_PROTOCOL_VERSION};
 
-/// The first bytes of packets.
+/// The first byte of each type of packet.
 pub const CONNECT: u8 = 0x10;
 pub const CONNACK: u8 = 0x20;
 pub const PUBLISH: u8 = 0x30;
@@ -181,8 +181,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is no CONNECT
-/// of MQTT, so that no answer is possible.
+/// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is not an
+/// MQTT CONNECT, in which case no answer is possible.
 #[must_use]
 pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>)> {
     let (CONNECT, mut body) = Body::of(frame, false).ok()? else { return None };

@@ -1,4 +1,4 @@
-//! What the cluster remembers of a client between its connections. It holds positions in the log, and no message.
+//! The state that the cluster keeps for a client between its connections. It holds positions in the log, no messages.
 //!
 //! A step of QoS 2 is saved before the client learns of it (`must_save`), so a broker may die at any time. The progress
 //! of QoS 0 and 1 is saved within a second (`has_changed`), so a crash repeats the messages of that second.
@@ -112,7 +112,7 @@ pub(super) enum Retain {
 pub(super) struct Delivery {
     pub(super) at: Position,
     pub(super) source: Source,
-    /// The highest QoS. A message that was published with a lower one keeps that.
+    /// The maximum QoS. A message that was published with a lower QoS is sent with the lower QoS.
     pub(super) qos: u8,
     pub(super) retain: Retain,
     /// The identifiers of the subscriptions that match.
@@ -121,12 +121,12 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    /// Returns a delivery that serves no subscription yet.
+    /// Returns a delivery that belongs to no subscription yet.
     pub(super) const fn new(at: Position, source: Source) -> Self {
         Self { at, source, qos: 0, retain: Retain::Never, ids: Vec::new() }
     }
 
-    /// Makes the delivery serve a subscription too.
+    /// Adds a matching subscription: applies its QoS, its identifier and its option Retain As Published.
     pub(super) fn serve(mut self, subscription: &Subscription) -> Self {
         self.qos = self.qos.max(subscription.qos());
         self.ids.extend(subscription.id);

@@ -32,10 +32,10 @@ const TRIES: usize = 32;
 struct Group {
     /// For each partition, the first offset that was never assigned.
     next: Vec<u64>,
-    /// The records of members that are gone.
+    /// The records that were assigned to members that are gone, and that must be assigned again.
     returned: VecDeque<Position>,
     members: Vec<Member>,
-    /// The number of the member that gets the next record.
+    /// The index of the member that gets the next record.
     turn: usize,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum Presence {
 }
 
 impl Group {
-    /// Takes back the records of members whose connection has ended. Removes those whose session has ended too.
+    /// Takes back the records of members whose connection has ended. Removes the members whose session has ended too.
     fn check_members(&mut self, access: &Access) {
         let now_ms = access.now_us() / 1000;
         self.members.retain_mut(|member| {
@@ -90,7 +90,7 @@ impl Group {
     }
 }
 
-/// A connection's part in a group.
+/// One connection's membership in a group.
 pub(super) struct Membership {
     pub(super) filter: String,
     /// Whether [`Self::step`] may have something to do.

@@ -1,8 +1,8 @@
 //! Finds the new records for the subscriptions of a client that are not shared.
 //!
-//! All of them share one position in each partition. A record that matches several is delivered once, with the highest
-//! QoS. A little is read ahead, and the partitions are merged by time. So messages usually arrive in the order in which
-//! they were published, although only the order within a topic is promised.
+//! These subscriptions share one position in each partition. A record that matches several is delivered once, with the
+//! highest QoS. Some records are read ahead, and the partitions are merged by time. So messages usually arrive in the
+//! order in which they were published, although only the order within a topic is promised.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -40,7 +40,7 @@ impl Loaded {
         Self { delivery, time_us: record.time_us, topic, payload, extras: record.extras.to_buf() }
     }
 
-    /// Returns about how much memory a record takes when it is loaded, in bytes.
+    /// Returns the approximate memory that a record takes when it is loaded, in bytes.
     pub(super) fn bytes(record: &Record<'_>) -> usize {
         size_of::<Self>() + record.topic.len() + record.payload.len() + record.extras.size()
     }
@@ -48,7 +48,7 @@ impl Loaded {
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    /// The plain subscriptions, and those with `$last/`. They are boxed, because each node has room for two.
+    /// The plain subscriptions, and those with `$last/`. They are boxed, because each tree node reserves room for two.
     trees: [PatternTree<Box<Subscription>>; 2],
     live: Live,
     /// The patterns of `live` and their watches, unless there are too many.
@@ -115,7 +115,7 @@ impl Subscriptions {
         is_found
     }
 
-    /// Notes in the session where it continues.
+    /// Writes to the session the position at which delivery continues in each partition.
     pub(super) fn note_positions(&self, session: &mut Session, partitions: usize) {
         session.next =
             (0..partitions).filter(|_| !self.live.is_empty()).map(|nth| self.unsent(nth)).collect();
@@ -140,7 +140,7 @@ impl Subscriptions {
         self.has_more || !self.ahead.is_empty()
     }
 
-    /// Waits until the log may have new records for the subscriptions. Waits for ever if that is known already.
+    /// Waits until the log may have new records for the subscriptions. Never returns if `has_more` is already set.
     pub(super) async fn changed(&mut self) {
         match &mut self.commits {
             _ if self.has_more || self.live.is_empty() => std::future::pending().await,
@@ -163,7 +163,7 @@ impl Subscriptions {
         oldest
     }
 
-    /// Reads ahead, if nothing is left of the last time.
+    /// Reads ahead, unless records from the previous read are still waiting.
     pub(super) fn read(&mut self, access: &Access, session: &Session) -> Result<(), StoreError> {
         if !self.ahead.is_empty() || !std::mem::take(&mut self.has_more) || self.live.is_empty() {
             return Ok(());

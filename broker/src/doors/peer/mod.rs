@@ -14,7 +14,7 @@
 //! This module does not read the contents of a message. The handler does, and checks whether the message is for this
 //! broker and from this cluster.
 //!
-//! # Who waits for whom
+//! # Flow control
 //!
 //! Each class of messages (lane) has its own connection, so a snapshot that fills one does not delay heartbeats. Within
 //! a connection, each stream has a window. If a handler stops reading messages, their sender has to wait once
@@ -22,7 +22,7 @@
 //! share `CONNECTION_WINDOW`. When so many streams have stopped that they fill it, the other streams of the lane stop
 //! too.
 //!
-//! # Who may connect
+//! # Authentication
 //!
 //! Brokers that have a secret use mutual TLS (`crate::tls`), and a connection gets here only after its handshake.
 //! Brokers without a secret trust everybody who can connect.

@@ -13,8 +13,8 @@
 //! connection that has not sent a valid message yet. If all have sent one, the new connection replaces the connection
 //! that has been quiet for longest. Untrusted clients therefore cannot lock brokers out.
 //!
-//! With a secret, a new connection first waits in a lobby, which has its own limit. It counts as a connection of a
-//! broker only after its TLS handshake. So a stranger can never replace the connection of a broker.
+//! With a secret, a new connection first waits in a separate pool (the lobby), which has its own limit. It counts as a
+//! broker's connection only after its TLS handshake. So an untrusted client can never replace a broker's connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -56,8 +56,8 @@ const CONNECTIONS_MAX: usize = 128;
 /// The maximum number of connections that have not finished their TLS handshake.
 const LOBBY_MAX: usize = 128;
 
-/// How long a connection may stay in a full lobby. A handshake between two continents needs less. Before that, a
-/// connection is replaced only if its address has more than its share of the lobby.
+/// How long a handshake may take when the lobby is full. A handshake between two continents needs less. Within this
+/// time, a connection is replaced only if its address has more than its share of the lobby.
 const LOBBY_TIME: Duration = Duration::from_millis(500);
 
 /// The maximum number of messages and streams in progress on one connection. The sender holds back any others. This
@@ -127,7 +127,7 @@ pub(super) async fn serve_with(
     let accepting = async {
         loop {
             let Some((socket, from)) = accept(&listener).await? else { continue };
-            // The loop never waits for a place in the lobby, because a broker may be next in the queue.
+            // The loop never waits for a slot in the lobby, because a real broker may be next in the accept queue.
             let place = if tls.is_some() {
                 lobby.take(from.ip())
             } else {

@@ -98,7 +98,7 @@ fn job(
         (state @ State::Failed, _) => (state.as_str(), Tone::Bad),
         (state @ State::Stopped, _) => (state.as_str(), Tone::Quiet),
     };
-    // The sum must not overflow, whatever the record says.
+    // The sum saturates, because the numbers come from a record and may be arbitrarily large.
     let sum = |of: fn(&Stage) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
     let dead = if status.dead > 0 { theme.tone(Tone::Warn) } else { Style::new() };
     vec![

@@ -1,4 +1,4 @@
-//! The page of other metrics: their list, and below it the labels and the chart of the selected one.
+//! The page of application and custom metrics: their list, and below it the selected metric's labels and chart.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

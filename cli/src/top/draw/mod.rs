@@ -72,7 +72,7 @@ fn too_small(frame: &mut Frame<'_>) {
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let right = link(app, theme, usize::from(area.width) / 2);
-    // Page names are dropped until the right side fits, because a warning there matters more.
+    // Page names are dropped until the connection status on the right fits, because it may show an important warning.
     let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
     let left = (1..=PAGES.len()).rev().map(|named| pages(app, theme, area.width, named)).find(fits);
     let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));
@@ -83,7 +83,7 @@ fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(right, at_right);
 }
 
-/// Returns the pages and the counts. Only the first `named` pages and the current one have names beside their numbers.
+/// Returns the page tabs and the container counts. Only the first `named` tabs and the current tab show their names.
 fn pages(app: &App, theme: Theme, width: u16, named: usize) -> Line<'static> {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
     let mut left = Vec::new();
@@ -177,7 +177,7 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Line::from(spans), area);
 }
 
-/// Returns what the user is typing, and a hint for it.
+/// Returns the text that the user is typing, and a hint for it.
 fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
     let (text, hint) = match &app.metrics.typing {
         Some(Typing::Search) => {

@@ -1,4 +1,4 @@
-//! The page of queues. It shows the numbers of each queue's messages, and each worker with its circuit breaker.
+//! The page of queues. It shows the message counts of each queue, and each worker with its circuit breaker.
 
 use aklight_common::queue::{Counts, QueueView};
 use aklight_common::worker::BreakerState;

@@ -17,8 +17,8 @@
 //! not a full host name either (`root@localhost`), an IP address is used, as RFC 5321, section 4.1.4,
 //! asks.
 //!
-//! A mail that the server accepted has the status `sent` and not `delivered`, because nobody reports what the next
-//! server does with it.
+//! A mail that the server accepted has the status `sent` and not `delivered`, because the consumer does not learn what
+//! the next server does with the mail.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;

@@ -50,7 +50,7 @@ pub use self::patience::Patience;
 /// messages that the consumer's state can hold for one channel, such as e-mail.
 const JOBS_MAX: usize = NOTICES_MAX;
 
-/// The number of messages that may be sent at once before the rate limit delays them.
+/// The number of messages that may be sent in a burst before the rate limit delays further messages.
 const BURST: u32 = 5;
 
 /// A message to be sent.

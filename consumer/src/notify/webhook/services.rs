@@ -60,7 +60,7 @@ pub const SERVICES: [Service; 9] = [
         needs: &["chat_id"],
         example: "https://api.telegram.org/botTOKEN/sendMessage?chat_id=ID",
     },
-    // At most 250 characters for the title and 1,024 for the message. Priority 1 is high, and -1 is quiet.
+    // Pushover allows 250 characters in the title and 1,024 in the message. Priority 1 is high, and -1 is quiet.
     Service {
         name: "pushover",
         template: r#"{"token": {{ url.token|tojson }}, "user": {{ url.user|tojson }}, "title": {{ title|fit(250)|tojson }}, "message": {{ text|fit(1024)|tojson }}, {% if link %}"url": {{ link|tojson }}, {% endif %}"priority": {{ {"urgent": 1, "high": 0, "default": 0, "low": -1}[priority] }}}"#,

@@ -128,7 +128,7 @@ impl Template {
             "alerts": alerts,
         }));
         let mut environment = Environment::new();
-        // A misspelt name is an error. Otherwise it would leave a gap in every alert.
+        // A misspelt variable name is an error. Otherwise it would be rendered as empty text in every alert.
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.add_filter("fit", fit_lines);
         environment.add_filter("slack", |text: &str| slack(text));

@@ -33,7 +33,7 @@ pub struct TwilioArgs {
     #[arg(long, env = "TWILIO_BASE_URL", value_name = "URL")]
     pub twilio_base_url: Option<String>,
     /// Maximum number of messages per minute
-    // The default is the limit of Twilio's sandbox: one message in three seconds. Nobody reads more.
+    // The default is the limit of Twilio's sandbox: one message in three seconds. Nobody would read more messages.
     #[arg(long, env = "AKLIGHT_WHATSAPP_PER_MINUTE", default_value_t = PER_MINUTE_DEFAULT, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4800))]
     pub whatsapp_per_minute: u32,
 }

@@ -6,7 +6,7 @@ use parking_lot::MutexGuard;
 
 use super::{Inner, MemoryDisk, Shared};
 
-/// How long a sync is blocked at most. A test that fails does not release it, and would never finish closing its log.
+/// The longest time that a sync is blocked. Otherwise a failed test, which never releases the sync, would hang.
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
 impl MemoryDisk {

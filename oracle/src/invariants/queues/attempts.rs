@@ -1,5 +1,5 @@
-//! Checks the numbers of attempts. No number is given twice, a later RECEIVE gets a higher number, and no number is
-//! above the queue's limit. A number may be missing, because the answer to a RECEIVE can be lost.
+//! Checks the attempt numbers of each message. No number is used twice, a later RECEIVE gets a higher number, and no
+//! number is above the queue's limit. A number may be skipped, because the answer to a RECEIVE can be lost.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};

@@ -1,5 +1,5 @@
-//! Checks that a message arrives in the dead-letter queue only once. A second copy would have another id there. The
-//! module `worked` checks that it arrives at all.
+//! Checks that a message arrives in the dead-letter queue only once. A second copy is recognized by its different id in
+//! that queue. The module `worked` checks that the message is not lost.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};

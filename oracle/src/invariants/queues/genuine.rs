@@ -1,5 +1,6 @@
-//! Checks that no message is invented. A worker receives only messages that were sent to its queue, with the group that
-//! they were sent with, and with the id of their acknowledgement. A message that is stored twice has two ids.
+//! Checks that no message is invented. A worker must receive only messages that were sent to its queue. Each message
+//! must have the group that it was sent with, and the id that the broker acknowledged to the sender. This also detects
+//! a message that is stored twice, because the second copy has another id.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};
@@ -23,7 +24,7 @@ impl Invariant for Genuine {
         }
     }
 
-    // A worker may receive a message before its sender has the acknowledgement, so ids are compared in the end.
+    // A worker may receive a message before its sender has the acknowledgement, so ids are compared after the run.
     fn finish(&mut self, history: &History, found: &mut Found) {
         for (_, message) in history.messages().iter() {
             let mut tasks = message.alive().map(|delivery| delivery.task);

@@ -1,7 +1,8 @@
 //! Checks the order within a group: a message is handed out only when the group's previous message has left the queue.
 //!
-//! The order of a group is that of its ids. The previous message has left after a worker sent a DONE for it, or when it
-//! became a dead letter. No client sees the moment of that move, but it cannot happen while a worker holds the message.
+//! The messages of a group are ordered by their ids. A message has left the queue once a worker has sent a DONE for it,
+//! or once it has been moved to the dead-letter queue. No client sees when that move happens, but it cannot happen
+//! while a worker holds the message.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Checks that a message is not handed out, or made a dead letter, while a worker holds it.
 //!
 //! A worker holds a message until its visibility timeout passes, until it sends a RETURN, or until the connection that
-//! received the message ends. The timeout began after the worker sent its RECEIVE, or its last confirmed HOLD.
+//! received the message ends. The timeout starts no earlier than the worker's RECEIVE or its last confirmed HOLD.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};

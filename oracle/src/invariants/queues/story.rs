@@ -7,17 +7,17 @@ use crate::{Event, QueueEvent, Task};
 const HOLD_US: u64 = 100_000;
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 
-/// Returns an attempt of a message in its own queue.
+/// Returns `message` as a worker receives it in the given attempt from the queue to which it was sent.
 pub(super) const fn task(message: u64, attempt: u32) -> Task {
     Task { message, queue: 0, is_dead: false, group: 1, id: message, attempt }
 }
 
-/// Returns the first attempt of a message in the dead-letter queue, where it has the id `id`.
+/// Returns `message` as a worker first receives it from the dead-letter queue, where it has the id `id`.
 pub(super) const fn dead(message: u64, id: u64) -> Task {
     Task { is_dead: true, id, ..task(message, 1) }
 }
 
-/// Returns a story in which `count` messages were sent and acknowledged.
+/// Returns an example history in which `count` messages were sent and acknowledged.
 pub(super) fn messages(count: u64) -> Story {
     (0..count).fold(Story::new(), |story, message| {
         let sent = QueueEvent::Sent { message, queue: 0, group: 1, attempts_max: ATTEMPTS_MAX };
@@ -30,7 +30,7 @@ impl Story {
         self.tell(Event::Queue(event))
     }
 
-    /// A worker asks at the first time, and has the message at the second.
+    /// Adds a delivery: a worker sends a RECEIVE at `asked_ms` and receives the message at `at_ms`.
     pub(super) fn received(self, task: Task, asked_ms: u64, at_ms: u64) -> Self {
         let (asked_us, at_us) = (asked_ms * 1000, at_ms * 1000);
         self.queue(QueueEvent::Received { task, connection: 1, asked_us, hold_us: HOLD_US, at_us })

@@ -1,5 +1,6 @@
-//! Checks that no message is lost. When the cluster has settled, each acknowledged message must be finished, in its own
-//! queue or as a dead letter. The test harness gives its workers time to empty all queues before that.
+//! Checks that no message is lost. When the cluster has recovered from all faults, a worker must have finished each
+//! acknowledged message, in its original queue or in the dead-letter queue. Before this check, the test harness gives
+//! its workers time to empty all queues.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};

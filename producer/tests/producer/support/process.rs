@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 /// may be busy.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Waits until `look` finds something, and returns it.
+/// Calls `look` repeatedly until it returns a value, and returns that value.
 pub fn wait_until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {

@@ -157,7 +157,7 @@ pub(crate) async fn answer(
     let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
     action.check()?;
-    // An open broker records no action, because it does not know who takes it.
+    // An open broker writes no audit log entry, because it does not know who the caller is.
     if let Some(name) = store.caller().account_name() {
         name.clone_into(&mut action.by);
         store.caller().record(&format!("act on alerts: {}", action.told()));

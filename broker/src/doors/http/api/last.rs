@@ -71,7 +71,7 @@ impl Where {
     }
 }
 
-/// Whether each of the words, which are in small letters, occurs in the topic or the payload.
+/// Whether each of the lowercase `words` occurs in the topic or the payload.
 fn has_words(record: &Record<'_>, words: &str) -> bool {
     words.is_empty() || {
         let text =

@@ -93,7 +93,7 @@ impl Api {
     }
 }
 
-/// Returns the parameters, or what is wrong with them.
+/// Returns the query parameters, or an error that says why they are invalid.
 fn parameters<T>(asked: Asked<T>) -> Result<T, Problem> {
     asked.map(|Query(asked)| asked).map_err(|rejection| Problem::nonsense(rejection.body_text()))
 }

@@ -22,13 +22,13 @@ const SERIES_BYTES_MAX: usize = 16 << 20;
 /// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
 const AHEAD_MS_MAX: u64 = 86_400_000;
 
-/// How far a total of deltas may be dated ahead. All later totals get later times, so queries would not find them.
+/// How far in the future the total of a delta series may be dated. Later totals get later times, which queries miss.
 const DELTA_AHEAD_MS_MAX: u64 = 10_000;
 
 /// The interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
 const INTERVAL_MS_FIRST: u64 = 60_000;
 
-/// A longer time between two samples is a pause, and not an interval.
+/// The longest sampling interval. A longer gap between two samples counts as a pause of the sender.
 const INTERVAL_MS_MAX: u64 = 300_000;
 
 /// The number of recent delta ids that are stored with a total, to detect repeated deltas. The OpenTelemetry collector
@@ -78,7 +78,7 @@ pub(super) struct Point {
     pub(super) delta: Option<u32>,
 }
 
-/// What was not stored.
+/// The points of a request that were refused, and the reasons.
 #[derive(Default)]
 pub(super) struct Refusals {
     points: HashSet<usize>,
@@ -208,7 +208,7 @@ impl Points {
         self.samples.retain(|point| point.delta.is_none_or(|id| !last.deltas.contains(&id)));
     }
 
-    /// Turns deltas into totals. A delta without a finite value is left out, because the total would be lost.
+    /// Turns deltas into running totals. A delta without a finite value is left out, because it would ruin the total.
     fn add_deltas(&mut self, now_ms: u64) {
         self.samples
             .retain(|point| point.delta.is_none() || point.value.is_some_and(f64::is_finite));
@@ -218,7 +218,7 @@ impl Points {
             (last_ms, total.filter(|it| it.is_finite()).unwrap_or_default());
         for point in self.samples.iter_mut().filter(|point| point.delta.is_some()) {
             total += point.value.unwrap_or_default();
-            // A total must not be dated before a smaller one, because that would look like a restart.
+            // Each total is dated after the previous one. Otherwise the counter would seem to have restarted.
             last_ms = point.ts_ms.min(now_ms + DELTA_AHEAD_MS_MAX).max(last_ms.saturating_add(1));
             (point.ts_ms, point.value) = (last_ms, Some(total));
         }

@@ -4,11 +4,11 @@
 //!
 //! - A sender repeats a request whose answer it has not received. If the request contains the newest stored sample of a
 //!   series, the samples up to that one are stored already, and are skipped.
-//! - A delta is added to the newest value, because PromQL expects counters that keep growing. Each total names the
-//!   last deltas in it, so that none is added twice.
+//! - A delta is added to the newest value, because PromQL expects counters that keep growing. Each total is stored with
+//!   the ids of its latest deltas, so that no delta is added twice.
 //! - A series without a stored sample is new, and is refused if a limit is reached.
 //!
-//! All of this is read from the log. So it holds after a restart, and when the sender changes to another broker.
+//! These checks use only the log. So they still work after a restart, and when the sender changes to another broker.
 
 mod batch;
 pub(super) mod otlp;
@@ -41,8 +41,8 @@ const TURN_WAIT: Duration = Duration::from_secs(3);
 /// The maximum size of a body after decompression. Ten thousand points take about a tenth of it.
 const DECODED_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum number of messages and strings in a body. An empty message has two bytes, and takes over a hundred in
-/// memory.
+/// The maximum number of messages and strings in a body. An empty message takes two bytes in the body, but over a
+/// hundred bytes in memory.
 const FIELDS_MAX: usize = 1_000_000;
 
 /// prost refuses messages that are nested more deeply.
@@ -103,7 +103,7 @@ impl Ingest {
     }
 }
 
-/// Stores what `decode` adds to a batch. Returns what was refused. Everything else is stored.
+/// Stores the samples that `decode` adds to a batch. Returns the refusals. All other samples are stored.
 async fn store(
     shared: Shared,
     store: Access,
@@ -112,7 +112,7 @@ async fn store(
     let turn = timeout(TURN_WAIT, shared.ingest.turns.clone().acquire_owned()).await;
     let busy = || Problem::passing("too many metrics at the moment: try again");
     let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
-    // The task goes on if the client leaves, so the turn and the locks are held until the samples are stored.
+    // The task continues if the client leaves, so the permit (`turn`) and the locks are held until the store is done.
     let storing = tokio::spawn(async move {
         let _turn = turn;
         shared.ingest.store(&store, decode).await
@@ -154,7 +154,7 @@ fn limited(mut batch: Batch, store: &Access, (all_max, source_max): (usize, usiz
     batch
 }
 
-/// Stores the samples. Those of one series are in one batch, so they are all stored or none is.
+/// Stores the samples. The samples of one series go into one batch, so they are stored atomically.
 async fn write(store: &Access, all: &[Points]) -> Result<(), Problem> {
     let mut rest = all.iter().peekable();
     let mut payloads =
@@ -185,7 +185,7 @@ fn too_large() -> Problem {
 }
 
 /// Decodes a request in Protocol Buffers, unless it would take too much memory. Its metrics stay encoded, and are
-/// decoded one at a time. That is faster, because their memory is used again while it is in the cache.
+/// decoded one at a time. That is faster, because each metric reuses memory that is still in the processor's cache.
 fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
     // The fields of a short body are not counted. Each takes at least two bytes, so they cannot exceed the limit.
     if bytes.len() > 2 * FIELDS_MAX && fields(&bytes, NESTING_MAX) > FIELDS_MAX {

@@ -1,7 +1,7 @@
-//! Accepts HTTP connections, and ends one that has lasted too long or has lost its place.
+//! Accepts HTTP connections, and ends a connection that has lasted too long or was evicted to make room for another.
 //!
-//! A connection is closed after [`CONNECTION_MAX`], even if it is active. For an event stream and for a client of
-//! messages, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
+//! A connection is closed after [`CONNECTION_MAX`], even if it is active. For an event stream and for a messaging
+//! client, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
 //! a request for messages, which has a time limit of its own.
 
 use std::io::{self, IoSlice};

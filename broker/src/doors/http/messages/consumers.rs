@@ -1,4 +1,4 @@
-//! `/messages/consumers`: shows how far the persistent consumers of the line protocol have read, and sets them back.
+//! `/messages/consumers`: shows how far the persistent consumers of the line protocol have read, and rewinds them.
 //!
 //! The cluster stores a consumer's positions, but not its patterns. So the lag counts the records of all topics.
 

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 
 use crate::doors::http::problem::Problem;
 
-/// The maximum number of messages in one request. As many can be received at once.
+/// The maximum number of messages in one request. The same number can be received at once.
 const MESSAGES_MAX: usize = RECEIVE_MAX as usize;
 
 /// How the data of a message, its key or group, and the values of its headers or attributes are written.

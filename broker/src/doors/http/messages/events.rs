@@ -1,4 +1,4 @@
-//! Writes the server-sent events of one stream, and knows the position that they have reached.
+//! Writes the server-sent events of one stream, and tracks the stream's position in the log.
 //!
 //! ```text
 //! id: 0:46,1:49
@@ -27,7 +27,7 @@ use crate::doors::shared::{BatchLines, SharedLines};
 /// reading leaves no more than that in the broker's memory, besides one long record of each partition.
 const READ_BYTES: usize = 32 << 10;
 
-/// A shared line of this length is not copied. Copying a shorter one is cheaper, and does not keep its batch in memory.
+/// A shared line of at least this length is not copied. A shorter one is: that is cheaper, and lets its batch be freed.
 const LONG_LINE_BYTES: usize = 8 << 10;
 
 #[derive(Serialize)]
@@ -78,7 +78,7 @@ pub(super) struct Events {
     /// For each partition, the number of bytes that the present read may still add.
     rooms: Vec<usize>,
     pieces: VecDeque<Bytes>,
-    /// The bytes after the last piece.
+    /// The bytes that are sent after all of `pieces`.
     last: Vec<u8>,
 }
 
@@ -123,7 +123,7 @@ impl Events {
         end - start
     }
 
-    /// Prepares for a read of the log. Each partition gets an equal share, so that a busy one hides no other.
+    /// Prepares for a read of the log. Each partition gets an equal share, so that a busy partition starves no other.
     pub(super) fn begin_read(&mut self) {
         let share = READ_BYTES.div_ceil(self.rooms.len());
         self.rooms.fill(share);

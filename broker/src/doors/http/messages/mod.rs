@@ -5,7 +5,7 @@
 //! - `/messages/topics`, `POST /messages/messages/topic/NAME`: creates, lists and deletes topics, and publishes
 //!   (`topics`)
 //! - `GET /messages/messages/topic/PATTERN`: sends records as server-sent events (`stream`, `events`)
-//! - `/messages/consumers`: shows the lag of persistent consumers, and sets them back (`consumers`)
+//! - `/messages/consumers`: shows the lag of persistent consumers, and rewinds them (`consumers`)
 //!
 //! The handlers only translate. The store checks the rights for each topic and queue. `content` reads bodies and keeps
 //! bytes that are not text intact. `times` reads durations and times.

@@ -201,7 +201,7 @@ impl Streaming {
                 }
                 self.has_more = pushed.more;
             }
-            // The next wait ends the stream, and records that in the audit log.
+            // The error is not reported here. The next wait ends the stream, and writes an audit log entry.
             Err(StoreError::Denied(_)) => {}
             Err(error) => self.cut(&error.to_string()),
         }

@@ -267,7 +267,7 @@ struct Return {
     reason: String,
 }
 
-/// A query that must be empty. A client that puts its parameters there is told so, instead of getting the defaults.
+/// A query string that must be empty. A client that puts parameters there gets an error instead of the defaults.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NoQuery {}

@@ -1,7 +1,7 @@
 //! Writes jobs, their server and its workers as Prometheus text.
 //!
-//! The numbers of a job come from its newest status. The other numbers come from the newest lease, and are left out if
-//! the lease has passed. The label of a job is `job_name`, because Prometheus uses `job` for the scraped target.
+//! A job's numbers come from its newest status record. The other numbers come from the server's newest lease, unless
+//! the lease has expired. The label of a job is `job_name`, because Prometheus uses `job` for the scraped target.
 
 use std::collections::BTreeMap;
 
@@ -46,12 +46,12 @@ const DONE: Family =
 const FAILED: Family =
     ("aklight_jobs_worker_tasks_failed_total", Counter, "Tasks that have failed.");
 
-/// Whether the rights allow to read the status of any job, or the lease.
+/// Whether the rights allow reading the status of any job, or the job server's lease.
 pub(super) fn may_see_any(rights: &Rights) -> bool {
     [&format!("{STATUS}/+"), SERVER].into_iter().any(|pattern| readable(rights, pattern).is_some())
 }
 
-/// Returns the metrics of the jobs whose status the caller may read, and those of the server if it may read the lease.
+/// Returns the metrics of the jobs whose status the caller may read, and of the job server if it may read the lease.
 pub(super) fn text(store: &Access) -> Result<String, StoreError> {
     let rights = store.caller().rights()?;
     let mut all = Exposition::default();

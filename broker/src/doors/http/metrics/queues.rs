@@ -30,7 +30,7 @@ const RUNNING: Family = ("aklight_worker_running", Gauge, "Commands that the wor
 const SUCCEEDED: Family = ("aklight_worker_done_total", Counter, "Commands that have succeeded.");
 const FAILED: Family = ("aklight_worker_failed_total", Counter, "Commands that have failed.");
 
-/// Whether the rights are about any queue or worker.
+/// Whether the rights cover at least one queue or worker.
 pub(super) fn may_see_any(rights: &Rights) -> bool {
     rights.has_some(Permission::Work)
         || ["$queue/+", REPORTS].into_iter().any(|pattern| readable(rights, pattern).is_some())

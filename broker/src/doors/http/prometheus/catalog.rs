@@ -38,8 +38,8 @@ const INFO_INTERVAL_MS: f64 = 60_000.0;
 /// The maximum difference between a sender's clock and the broker's that a query allows for.
 pub(super) const SKEW_MS_MAX: i64 = 86_400_000;
 
-/// The maximum memory of the labels that one selector finds, and what a label takes besides its text. It is enough for
-/// 100,000 series with ten labels each.
+/// `BYTES_MAX` limits the memory of the labels that one selector finds. It is enough for 100,000 series with ten labels
+/// each. `LABEL_BYTES` is the memory that a label takes besides its text.
 pub(super) const BYTES_MAX: usize = 160 << 20;
 const LABEL_BYTES: usize = 96;
 
@@ -133,7 +133,7 @@ impl Found {
         if let Origin::Container(row, _) = self.origin { row.help } else { "" }
     }
 
-    /// Whether the value only rises. Remote write does not say the type, so the name decides then.
+    /// Whether the series is a counter. Remote write does not send the type, so the metric's name decides in that case.
     pub(super) fn is_counter(&self) -> bool {
         let is_named =
             ["_total", "_bucket", "_sum", "_count"].iter().any(|it| self.name().ends_with(it));

@@ -138,7 +138,7 @@ impl FromRequest<Shared> for Request {
 }
 
 impl Request {
-    /// Replies with what `data` appends to the beginning of an answer.
+    /// Replies with a success object whose field `data` is written by the function `data`, or with an error.
     async fn answer(
         self,
         data: fn(&Access, &Fields, &mut Vec<u8>) -> Result<(), Error>,

@@ -5,9 +5,9 @@
 //! the query's end. Samples that waited in a sender for hours are found too.
 //!
 //! A day of 50 containers has four million samples of one metric. If a selector has many samples and the query does not
-//! need all of them, the log is read only at some moments, for one interval each. The result is what Prometheus would
-//! have after scraping at these moments. Rollups cannot serve here, because they hold no counters. Only for the time
-//! that retention has deleted, the hours of the 30-day rollups are used.
+//! need all of them, the log is read only at some moments, for one sampling interval each. The result is the same as if
+//! Prometheus had scraped at these moments. Rollups cannot be used for this, because they hold no counters. The hourly
+//! values of the 30-day rollups are used only for the period that retention has deleted.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -36,7 +36,7 @@ const SAMPLES_MAX: usize = 2_000_000;
 /// The maximum number of bytes that one read takes from a partition. That is about a second of work.
 const BYTES_MAX: usize = 2 << 30;
 
-/// The bytes of the first search for late samples. Each further one reads four times as many.
+/// The number of bytes that the first search for late samples reads. Each further search reads four times as many.
 const LATE_BYTES_FIRST: usize = 64 << 10;
 
 /// The usual limit of the time between measuring a sample and receiving it. Prometheus sends every five seconds.
@@ -191,7 +191,7 @@ impl<'a, 'log> Group<'a, 'log> {
         });
     }
 
-    /// Adds the samples in a record that are between `from_ms` and the last step. Returns whether the record is later.
+    /// Adds a record's samples from between `from_ms` and the last step. Returns whether it is after the last step.
     fn take(&mut self, record: &Record<'_>, from_ms: i64) -> bool {
         let (last_ms, mut is_later) = (self.selection.steps.last_ms(), false);
         let stretch = |sample: &Sample| (last_ms - sample.ms).checked_div(self.spacing_ms);
@@ -201,7 +201,7 @@ impl<'a, 'log> Group<'a, 'log> {
             is_later = sample.ms > last_ms;
             match &mut self.samples[*place][..] {
                 _ if is_later || sample.ms < from_ms || self.log.room == 0 => {}
-                // The earliest sample is never replaced. A young series would otherwise have only one, and no rate.
+                // The earliest sample is never replaced. Otherwise a new series could have one sample, and so no rate.
                 [.., before, last]
                     if self.spacing_ms > 0
                         && (before.ms + 1..=sample.ms).contains(&last.ms)

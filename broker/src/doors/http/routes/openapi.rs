@@ -1,8 +1,8 @@
 //! `GET /openapi.json`: describes all routes in OpenAPI 3.1.
 //!
 //! The description of a route has two sources. The `#[utoipa::path]` of its handler gives the summary, the parameters,
-//! the body and the handler's own replies. Its row in the table gives what many routes share: the credentials, the
-//! right, and the common errors.
+//! the body and the handler's own replies. Its row in the table of routes gives the parts that many routes share: the
+//! credentials, the right, and the common errors.
 //!
 //! The document is built for the first request, so a broker that is never asked for it spends no time or memory on it.
 //! `.ci/openapi` checks that a broker replies as the document says.
@@ -78,7 +78,7 @@ fn document() -> Value {
     })
 }
 
-/// Adds to a handler's description what follows from its row.
+/// Completes a handler's description with the details from its row in the table of routes.
 fn complete(operation: &mut Value, route: &Route) {
     let words = route.path.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     let id = words.fold(route.method.to_lowercase(), |id, word| id + "_" + word);

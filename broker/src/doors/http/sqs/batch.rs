@@ -1,4 +1,4 @@
-//! What the three batch actions share: the rules for the ids of entries, and an answer with a result for each entry.
+//! The code that the three batch actions share: the rules for entry ids, and an answer with a result for each entry.
 
 use std::fmt;
 
@@ -104,7 +104,7 @@ impl<'a, T: Serialize> Results<'a, T> {
         self.successful.push(result);
     }
 
-    /// Adds an entry that the client got wrong. A failure of the broker fails the whole request, which SDKs repeat.
+    /// Adds an entry that is invalid. A broker error instead fails the whole request, so that SDKs retry it.
     pub(super) fn fail(&mut self, id: &'a str, fault: Fault) {
         let (code, message) = (fault.code.query_name(), fault.text);
         self.failed.push(Failed { id, sender_fault: true, code, message });

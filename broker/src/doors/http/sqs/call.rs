@@ -1,4 +1,4 @@
-//! One request, and what all actions do with it: read its parameters, find its queue, and write the answer.
+//! One request, and the steps that all actions share: reading its parameters, finding its queue, writing the answer.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The errors of SQS.
 //!
-//! An error has two names. The body has that of the JSON protocol. The header `x-amzn-query-error` has that of the
-//! older Query protocol, which the SDKs still show to programs. Programs also compare the texts of some errors, so
+//! An error has two names. The body has its name in the JSON protocol. The header `x-amzn-query-error` has its name in
+//! the older Query protocol, which the SDKs still show to programs. Programs also compare the texts of some errors, so
 //! those texts are the ones that Amazon SQS sends.
 
 use std::fmt::Display;

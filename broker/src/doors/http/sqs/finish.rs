@@ -1,6 +1,6 @@
 //! `DeleteMessage` and `ChangeMessageVisibility`, each with its batch form.
 //!
-//! Every handle of a message deletes it, also that of an earlier attempt. Only the newest handle shortens its
+//! Any receipt handle of a message deletes it, even one from an earlier attempt. Only the newest handle shortens its
 //! timeout. Otherwise, a worker that is too late could take the message away from the worker that has it now.
 
 use std::borrow::Cow;
@@ -16,7 +16,7 @@ use super::fault::{Code, Fault, within};
 use super::names;
 use super::settings::HOLD_SECONDS;
 
-/// A handle as a client sends it. A single one has a URL, and an entry of a batch has an id.
+/// A receipt handle as a client sends it. A single request has a queue URL, and an entry of a batch has an id.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Entry<'a> {

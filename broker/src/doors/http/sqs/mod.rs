@@ -11,7 +11,7 @@
 //! | delete, change the visibility timeout | `finish` |
 //! | move tasks | `moves` |
 //!
-//! What only SQS knows about a queue is stored in the queue's labels. So any broker can answer any request.
+//! The SQS-specific settings of a queue are stored in the queue's labels. So any broker can answer any request.
 
 mod attributes;
 mod batch;
@@ -101,7 +101,7 @@ pub(super) async fn answer(
             public_url: shared.config.public_url.as_deref(),
         };
         if target == "AmazonSQS.ReceiveMessage" && call.body.len() as u64 > SHORT_BODY_BYTES {
-            // This request may wait for long, so it must not keep one of the few places for long bodies.
+            // This request may wait for a long time, so it must not hold one of the few slots for long bodies.
             return Err(Fault::invalid(format!(
                 "ReceiveMessage has at most {SHORT_BODY_BYTES} bytes."
             )));

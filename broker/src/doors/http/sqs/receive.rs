@@ -19,7 +19,7 @@ use super::fault::{Fault, within};
 use super::names::{self, Handle, MessageId};
 use super::settings::{self, HOLD_SECONDS, WAIT_SECONDS};
 
-/// The maximum number of attribute names in a request. They are kept while it waits, and compared with each header.
+/// The maximum number of attribute names in a request. They stay in memory while it waits, and slow down matching.
 const NAMES_MAX: usize = 100;
 
 #[derive(Deserialize)]
@@ -114,7 +114,7 @@ impl Receive<'_> {
     }
 }
 
-/// Whether `wanted` selects an attribute. It is `All`, a name, or the beginning of names followed by `.*`.
+/// Whether `wanted` selects an attribute. `wanted` is `All`, a name, or a prefix followed by `.*`.
 fn selects(wanted: &str, name: &str) -> bool {
     wanted == name
         || matches!(wanted, "All" | "*")

@@ -28,7 +28,7 @@ use super::settings::{self, DELAY_SECONDS, MESSAGE_BYTES_MAX};
 /// The maximum length of the id of a group, and of a deduplication id. Amazon SQS has the same limit.
 const ID_BYTES_MAX: usize = 128;
 
-/// The maximum length of a trace header, which does not count towards the size of its message. One has about 100 bytes.
+/// The maximum length of a trace header, which does not count towards the message size. About 100 bytes is usual.
 const TRACE_BYTES_MAX: usize = 4096;
 
 /// A message as a client sends it. A single message has a URL, and an entry of a batch has an id.
@@ -135,7 +135,7 @@ impl Ready<'_> {
 }
 
 impl Draft<'_> {
-    /// Checks that the message has what a FIFO queue needs. An error here fails a whole batch.
+    /// Checks that the message has the parameters that a FIFO queue requires. An error here fails a whole batch.
     fn check_kind(&self, queue: &QueueName, settings: &Settings) -> Result<(), Fault> {
         if !names::is_fifo(queue) {
             Ok(())

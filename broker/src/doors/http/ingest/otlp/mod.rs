@@ -1,7 +1,7 @@
 //! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
 //!
-//! `messages` has the shapes, `names` the names that Prometheus would give, and `series` turns points into samples. The
-//! answer has the encoding of the request.
+//! `messages` defines the message types, `names` converts metric names to those of Prometheus, and `series` turns
+//! points into samples. The answer has the encoding of the request.
 
 mod messages;
 mod names;

@@ -5,7 +5,7 @@
 
 use aklight_common::series::{Kind, sanitized};
 
-/// The abbreviations of UCUM, and their words.
+/// The unit abbreviations of UCUM (Unified Code for Units of Measure), and their full words.
 const UNITS: &str = "d=days h=hours min=minutes s=seconds ms=milliseconds us=microseconds ns=nanoseconds \
     By=bytes KiBy=kibibytes MiBy=mebibytes GiBy=gibibytes TiBy=tibibytes KBy=kilobytes MBy=megabytes GBy=gigabytes \
     TBy=terabytes m=meters V=volts A=amperes J=joules W=watts g=grams Cel=celsius Hz=hertz %=percent 1=";
@@ -35,7 +35,7 @@ pub fn of(name: &str, unit: &str, kind: Kind) -> (String, String) {
     (name, format!("{main}_{period}").trim_matches('_').to_owned())
 }
 
-/// Returns the word for a unit. A remark in braces, such as `{request}`, has none.
+/// Returns the full word for a unit. An annotation in braces, such as `{request}`, has no word.
 fn word(unit: &str, table: &str) -> String {
     let unit = unit.split('{').next().unwrap_or_default().trim();
     let known =

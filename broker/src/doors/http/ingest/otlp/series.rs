@@ -53,7 +53,7 @@ struct Writer<'a> {
     newest_ms: u64,
 }
 
-/// What the samples of one point have in common.
+/// The data that all samples of one point share.
 struct Origin<'a> {
     family: Family<'a>,
     labels: Labels<'a>,
