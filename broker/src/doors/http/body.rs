@@ -5,7 +5,7 @@
 //! `/messages` are an exception (see `guard`).
 
 use axum::Json;
-use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt;
 use serde::Serialize;
@@ -40,10 +40,18 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
     let refusal =
         || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
     // A body whose declared length is too large is refused without being read. The caller can then still discard it.
-    if body.size_hint().lower() > bytes_max as u64 {
+    let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if declared > bytes_max {
         return Err(refusal());
     }
-    let bytes = to_bytes(std::mem::take(body), bytes_max).await.map_err(|_| refusal())?;
+    // Each piece is copied at once. A piece of one byte would otherwise keep a whole read buffer of hyper allocated.
+    let (mut pieces, mut bytes) =
+        (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared));
+    while let Some(piece) = pieces.next().await {
+        let piece = piece.ok().filter(|piece| bytes.len() + piece.len() <= bytes_max);
+        bytes.extend_from_slice(&piece.ok_or_else(refusal)?);
+    }
+    let bytes = Bytes::from(bytes);
     *body = Body::from(bytes.clone());
     Ok(bytes)
 }

@@ -59,9 +59,12 @@ pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX + MES
 /// A body up to this length is read without waiting for a slot. This is enough for ten messages of the usual size.
 pub(super) const SHORT_BODY_BYTES: u64 = 8 << 10;
 
-/// The maximum number of longer bodies in memory. It exceeds [`STRANGERS_MAX`], because the body of a signed request is
-/// read before its sender is known.
+/// The maximum number of longer bodies in memory.
 const LONG_BODIES_MAX: usize = 96;
+
+/// The same limit for connections that have not shown a valid credential yet. The body of a signed request must be
+/// read before its signature can be checked, so strangers can fill these: at most 25 MiB.
+const UNPROVEN_BODIES_MAX: usize = 8;
 
 /// The time that a client gets to send a long body before its slot may be given to another client.
 const LONG_BODY_MIN: Duration = Duration::from_secs(5);
@@ -107,6 +110,11 @@ impl Lease {
         self.held.messaging.get().or(self.held.known.get()).unwrap_or(&self.held.first)
     }
 
+    /// Whether the connection is still one of the [`STRANGERS_MAX`] new connections.
+    fn is_stranger(&self) -> bool {
+        Arc::ptr_eq(self.place(), &self.held.first)
+    }
+
     /// Returns the address of the client.
     pub(super) fn from(&self) -> IpAddr {
         self.place().from()
@@ -120,7 +128,7 @@ impl Lease {
         if counted.as_ref().is_none_or(|(counted, _)| counted != name) {
             *counted = Some((name.to_owned(), caller.connect()?));
         }
-        if Arc::ptr_eq(self.place(), &self.held.first) {
+        if self.is_stranger() {
             self.move_to(known, &self.held.known);
         }
         Ok(())
@@ -189,6 +197,7 @@ pub(super) struct Turns {
     kinds: [Arc<Places>; TURNS_MAX.len()],
     messaging: Arc<Places>,
     long_bodies: Arc<Places>,
+    unproven_bodies: Arc<Places>,
 }
 
 fn busy() -> Problem {
@@ -201,6 +210,7 @@ impl Turns {
             kinds: TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())),
             messaging: Places::new(MESSAGING_MIN, Duration::ZERO, clock.clone()),
             long_bodies: Places::new(LONG_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
+            unproven_bodies: Places::new(UNPROVEN_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
         }
     }
 
@@ -241,7 +251,8 @@ impl Turns {
         if is_short || lease.held.long_body.lock().is_some() {
             return body::read_messages(content).await;
         }
-        let place = timeout(TURN_WAIT, self.long_bodies.wait(lease.from())).await;
+        let bodies = if lease.is_stranger() { &self.unproven_bodies } else { &self.long_bodies };
+        let place = timeout(TURN_WAIT, bodies.wait(lease.from())).await;
         let place = place.map_err(|_| busy())?;
         place.serve(false);
         let bytes = place.lost().run_until_cancelled(body::read_messages(content)).await;
