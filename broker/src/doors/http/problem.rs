@@ -61,16 +61,11 @@ impl Problem {
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if let Some(wait) = self.wait {
+        let is_temporary = self.status == StatusCode::SERVICE_UNAVAILABLE;
+        if let Some(wait) = self.wait.or(is_temporary.then_some(Duration::ZERO)) {
             headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
         }
         answer
-    }
-
-    /// Adds a `Retry-After` time to the error if it is a temporary failure.
-    pub(super) fn with_retry_after(self) -> Self {
-        let is_passing = self.status == StatusCode::SERVICE_UNAVAILABLE;
-        Self { wait: self.wait.or(is_passing.then_some(Duration::ZERO)), ..self }
     }
 
     /// Creates the error for an invalid request.

@@ -75,8 +75,7 @@ pub(crate) async fn write(
         let text = "send remote write 1.0, with the header Content-Type: application/x-protobuf";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
-    let stored = super::store(shared, store, move |batch| add(&body, batch)).await;
-    let refusals = stored.map_err(Problem::with_retry_after)?;
+    let refusals = super::store(shared, store, move |batch| add(&body, batch)).await?;
     if refusals.count() > 0 {
         return Err(Problem::nonsense(refusals.to_string()));
     }

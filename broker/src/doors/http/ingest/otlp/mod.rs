@@ -72,7 +72,7 @@ pub(crate) async fn export(
         }
         Err(problem) => {
             let status = Status { message: problem.text.clone() };
-            problem.with_retry_after().with_body(encoded(&status, is_json))
+            problem.with_body(encoded(&status, is_json))
         }
     })
 }
