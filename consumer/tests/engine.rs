@@ -2056,6 +2056,26 @@ fire = "> 80"
 }
 
 #[test]
+fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
+    const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut stage = Stage::by(folder.path(), RULES, 0);
+    stage.engine.watch(Some(NOW_MS));
+    // People's own numbers may be rare, so the alert of the second topic must stay.
+    stage.sample("metrics/series/shop/web1/orders/0", 0, 0, 95.0);
+    stage.sample("metrics/shop/orders", 1, 0, 95.0);
+    stage.engine.commit(NOW_MS);
+    assert_eq!(stage.deliver(NOW_MS), 4);
+    for (seconds, ended) in [(299, 0), (300, 1), (301, 0)] {
+        stage.engine.on_tick(NOW_MS + seconds * 1000);
+        stage.engine.commit(NOW_MS + seconds * 1000);
+        let said = said(&stage.rung());
+        assert_eq!(said.len(), ended, "after {seconds} s: {said:?}");
+        assert!(said.iter().all(|(_, text)| text.contains("it sends no more samples")), "{said:?}");
+    }
+}
+
+#[test]
 fn a_forgotten_machine_has_no_alerts_until_it_sends_again() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut stage = Stage::by(folder.path(), GOING, 0);

@@ -162,6 +162,7 @@ impl Book {
             }
         }
         self.end_silent(now_ms, watching_since_ms, &mut verdicts);
+        self.end_series(now_ms, watching_since_ms, &mut verdicts);
         verdicts
     }
 

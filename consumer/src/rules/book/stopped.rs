@@ -1,14 +1,15 @@
 //! Ends the threshold alerts of topics that receive no more samples, because it is unknown whether the value is still
 //! beyond the threshold.
 //!
-//! There are two cases. In the first, all samples of a machine or a container stop. A rule with the key `absent`
+//! There are three cases. In the first, all samples of a machine or a container stop. A rule with the key `absent`
 //! detects this. In the second, only some topics stop, and the others are still measured. This happens when a
-//! container no longer runs or a file system is unmounted, for example.
+//! container no longer runs or a file system is unmounted, for example. In the third, an application or an exporter
+//! no longer reports a time series.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use aklight_common::Topic;
+use aklight_common::{Topic, series};
 
 use super::{Book, Verdict, is_silence, verdict};
 use crate::rules::container::{parts, source};
@@ -26,7 +27,23 @@ const PART_GONE_AFTER_MS: u64 = 30_000;
 /// samples, some topics resume before others.
 const SAMPLES_MISSED: u32 = 3;
 
+/// How long a time series must have no samples before it counts as ended. Prometheus waits equally long.
+const SERIES_GONE_AFTER_MS: u64 = 300_000;
+
 impl Book {
+    /// Ends the threshold alerts of time series that no longer receive samples.
+    pub(super) fn end_series(
+        &mut self,
+        now_ms: u64,
+        watching_since_ms: u64,
+        verdicts: &mut Vec<Verdict>,
+    ) {
+        let has_stopped = |state: &mut TopicState| {
+            state.is_silent(SERIES_GONE_AFTER_MS, now_ms, watching_since_ms)
+        };
+        self.end_thresholds(series::PREFIX, |_| true, has_stopped, now_ms, verdicts);
+    }
+
     /// Ends the threshold alerts of topics that no longer receive samples. This applies only to the topics of a machine
     /// or container for which an alert about missing samples is firing.
     pub(super) fn end_silent(
