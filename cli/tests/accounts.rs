@@ -300,6 +300,14 @@ fn an_insecure_service_has_no_secret_and_the_doctor_says_so() {
 }
 
 #[test]
+fn a_closed_demonstration_has_no_workers_because_their_ports_are_open() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut up = aklight(&["up", "--closed", "--workers=1", &format!("--port={}", free_ports(3))]);
+    let ended = up.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran");
+    assert!(String::from_utf8_lossy(&ended.stderr).contains("use --workers 0"), "{ended:?}");
+}
+
+#[test]
 fn a_demonstration_can_be_closed() {
     let (dir, port) = (tempfile::tempdir().expect("a folder"), free_ports(3));
     let mut command = aklight(&["up", "--closed", "--samples", &format!("--port={port}")]);

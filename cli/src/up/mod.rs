@@ -172,6 +172,10 @@ fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
 /// Returns the jobs server and its workers, if `--workers` is given.
 fn job_services(args: &UpArgs, layout: &Layout) -> anyhow::Result<Vec<Service>> {
     let Some(workers) = args.workers else { return Ok(Vec::new()) };
+    anyhow::ensure!(
+        !args.closed || workers == 0,
+        "the ports of workers ask for no login, so every user of this machine could get around --closed: use --workers 0"
+    );
     let program = args.program.find()?;
     let mut shared = vec![format!("--brokers={}", layout.for_clients())];
     for dir in args.programs.iter().chain(&args.files) {
