@@ -294,8 +294,12 @@ fn rooms_import_one_way() {
         "access" | "node" => Some(8),
         _ => None,
     };
-    let of_doors =
-        |room: &str| matches!(room, "http" | "kafka" | "line" | "mqtt" | "peer").then_some(0);
+    // Every module that the doors do not share is a door, so a new door is checked without a change here.
+    let of_doors = |room: &str| match room {
+        "framed" | "shared" | "unread" => Some(0),
+        "mod" => None,
+        _ => Some(1),
+    };
     let mut breaches = Vec::new();
     for source in sources() {
         let (inside, parent, height): (_, _, &Height) =

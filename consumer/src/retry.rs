@@ -183,8 +183,8 @@ pub async fn send_again(
     clock: SharedClock,
 ) -> anyhow::Result<usize> {
     let mut failed = 0;
-    // A message's id is unique only within one consumer. So the messages are sent one at a time, each under the name of
-    // the consumer that created it.
+    // A message's id is unique only within one consumer. So each message is sent separately, under the name of the
+    // consumer that created it.
     for letter in letters {
         let to = letter.notice.destination.shown();
         let shown = what(&letter.notice.alert);

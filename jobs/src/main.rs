@@ -61,7 +61,7 @@ enum Command {
     Worker(args::WorkerArgs),
     /// Generate the data of the coffee shop example
     ShopData(shop::ShopArgs),
-    /// Run the job that `aklight` writes to standard input
+    /// Read a job from standard input and run it; `aklight` starts this command
     #[command(hide = true)]
     Beside,
 }

@@ -561,9 +561,8 @@ fn what_a_purge_could_not_remove_does_not_come_back_behind_what_was_appended_sin
             let read = read_good(&log);
             assert!(read.len() == new.len() && read[0].header.base_offset == Offset(end_offset));
         } else {
-            // The log may refuse the append only in the case `end_offset == 4`, which is below the log's old end
-            // offset. In that case the purge must first truncate the log. The injected fault makes the truncation fail,
-            // and after a failed truncation the log refuses all writes.
+            // The log refuses writes only after a failed truncation. This test causes one only when it purges the log
+            // up to offset 4, because the log had more records than that.
             assert_eq!(end_offset, 4);
             log.close();
             assert!(open(&disk, small_segments()).1.is_clean());
