@@ -29,8 +29,8 @@ const QUEUE_MAX: usize = 4096;
 /// The maximum length of an entry's texts in bytes. They may quote a client's topic or id.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// How many refusals are recorded in an hour, for one address and for all. A broker that strangers attack all day
-/// writes about 25 MB.
+/// How many refusals are recorded in an hour: for one address or account, and for all strangers together. A broker that
+/// strangers attack all day writes about 25 MB.
 const REFUSALS_OF_ONE: Quota = Quota::per_hour(NonZeroU32::new(1000).expect("not zero"));
 const REFUSALS_OF_ALL: Quota = Quota::per_hour(NonZeroU32::new(4000).expect("not zero"));
 
@@ -71,6 +71,7 @@ pub(crate) struct Audit {
     queued: Notify,
     refusals_of_one: Rates<IpAddr>,
     refusals_of_all: Rate,
+    refusals_of_account: Rates<String>,
     actions_of_one: Rates<String>,
     /// A program presents its key with every HTTP request. Its login is recorded once an hour for each address.
     logins: Rates<(String, IpAddr)>,
@@ -83,6 +84,7 @@ impl Audit {
             queued: Notify::new(),
             refusals_of_one: Rates::new(REFUSALS_OF_ONE, &clock),
             refusals_of_all: Rate::new(REFUSALS_OF_ALL, &clock),
+            refusals_of_account: Rates::new(REFUSALS_OF_ONE, &clock),
             actions_of_one: Rates::new(ACTIONS_OF_ONE, &clock),
             logins: Rates::new(Quota::per_hour(NonZeroU32::MIN), &clock),
             clock,
@@ -113,6 +115,15 @@ impl Audit {
             self.push(who, from, action, Some(why), QUEUE_MAX / 2);
         } else {
             self.queue.lock().left_out += 1;
+        }
+    }
+
+    /// Like [`Self::refused`], for a client that has logged in. Each account has its own rate limit. Otherwise an account
+    /// could hide its attempts behind a flood of requests without a credential.
+    pub(crate) fn refused_to_account(&self, who: &str, from: IpAddr, action: &str, why: &Denial) {
+        match self.refusals_of_account.take(&who.to_owned()) {
+            Ok(()) => self.push(Some(who), from, action, Some(why), QUEUE_MAX / 2),
+            Err(_) => self.queue.lock().left_out += 1,
         }
     }
 

@@ -103,7 +103,7 @@ impl Caller {
     /// Records in the audit log that the caller was refused, and returns the reason.
     #[must_use]
     pub fn refuse(&self, action: &str, denial: Denial) -> Denial {
-        self.known.audit.refused(Some(self.name()), self.address, action, &denial);
+        self.known.audit.refused_to_account(self.name(), self.address, action, &denial);
         denial
     }
 

@@ -23,6 +23,7 @@ use crate::denial::Denial;
 use crate::directory::Directory;
 use crate::known::{Identity, Known, TokenUse, View};
 use crate::password::Hasher;
+use crate::rights::Rights;
 use crate::secret::Secrets;
 use crate::sigv4::Signature;
 use crate::throttle::{Meters, Rates, network};
@@ -157,6 +158,18 @@ impl Gate {
     pub fn users(&self) -> usize {
         let Some(directory) = self.known.view().directory else { return 0 };
         directory.accounts().filter(|account| account.kind == AccountKind::User).count()
+    }
+
+    /// Returns the present rights of an account, or `None` if there is no such account. It is for work that the broker
+    /// does after the account's client has left.
+    ///
+    /// # Errors
+    /// When the broker does not know the accounts yet.
+    pub fn rights_of(&self, name: &str) -> Result<Option<Rights>, Denial> {
+        if name == ROOT {
+            return Ok(Some(Rights::UNLIMITED));
+        }
+        Ok(self.known.view().directory()?.account(name).map(|account| account.held().clone()))
     }
 
     /// Waits until there are entries for the audit log, and takes them.

@@ -49,6 +49,14 @@ const REFUSED_FOR_US: u64 = 10_000;
 /// multiplied by this factor. A disconnected producer loses no records, but has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
+/// The maximum number of connections to one port of a closed broker that have not logged in yet. One takes up to 30 KiB
+/// for TLS, and as much for its first message.
+const LOBBY_MAX: usize = 256;
+
+/// How long a connection may take to log in when the lobby is full. A login with TLS takes less, even between two
+/// continents. Within this time, a connection is replaced only if its address has more than its share of the lobby.
+const LOBBY_TIME: Duration = Duration::from_secs(1);
+
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
 pub struct Places {
     max: AtomicUsize,
@@ -102,6 +110,13 @@ impl Places {
     pub fn for_strangers(max: usize, clock: SharedClock) -> Arc<Self> {
         let max = AtomicUsize::new(max);
         Arc::new(Self { max, quiet_us: 0, is_by_address: true, clock, state: Mutex::default() })
+    }
+
+    /// Creates the lobby of a port of a closed broker: the few places that connections hold until they have logged in.
+    /// It bounds the memory that strangers can take.
+    #[must_use]
+    pub fn lobby(clock: SharedClock) -> Arc<Self> {
+        Self::new(LOBBY_MAX, LOBBY_TIME, clock)
     }
 
     /// Returns the number of places.

@@ -8,14 +8,13 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use aklight_auth::{Attempt, Credential, Gate, GateConfig, SECRET_FILE, Secrets};
+use aklight_auth::{SECRET_FILE, Secrets};
 use aklight_broker::doors::http::{Needs, Route, routes};
-use aklight_common::clock::{ManualClock, SystemClock};
-use aws_lc_rs::hmac;
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use support::tokens::{invalid_tokens, token_of};
 use support::{BrokerProcess, PATIENCE, holds, wait_for, wait_until};
 
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
@@ -190,35 +189,6 @@ fn action(route: &Route) -> String {
     format!("{} {}", route.method, route.path)
 }
 
-/// Returns an access token of `root` that was issued some seconds ago.
-fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
-    let clock = ManualClock::at(SystemClock::shared().wall_us() - age_seconds * 1_000_000);
-    let config = GateConfig { is_open: false, secrets: Some(secrets.clone()), ..GateConfig::OPEN };
-    let key = secrets.key("root", 0);
-    let attempt = Attempt { credential: Credential::of(&key), from: [0; 4].into(), action: "" };
-    Gate::new(config, clock).admit(&attempt).and_then(|root| root.access_token()).expect("a token")
-}
-
-/// Returns tokens that must not be accepted as access tokens, nor as links.
-fn invalid_tokens(site: &Site) -> Vec<(&'static str, String)> {
-    let valid = token_of(&site.secrets(), 800);
-    site.ask("GET /auth/me", &bearer(&valid)).with(200);
-    let public = site.ask("GET /.well-known/jwks.json", "").json()["keys"][0].clone();
-    let unsigned = |algorithm: &str| {
-        let header = json!({"typ": "JWT", "alg": algorithm, "kid": public["kid"]}).to_string();
-        format!("{}.{}", URL_SAFE_NO_PAD.encode(header), valid.split('.').nth(1).expect("claims"))
-    };
-    let public_key = URL_SAFE_NO_PAD.decode(public["x"].as_str().expect("a key")).expect("base64");
-    let tag =
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), unsigned("HS256").as_bytes());
-    vec![
-        ("expired", token_of(&site.secrets(), 901)),
-        ("of another cluster", token_of(&Secrets::random(), 0)),
-        ("alg none", format!("{}.", unsigned("none"))),
-        ("HS256", format!("{}.{}", unsigned("HS256"), URL_SAFE_NO_PAD.encode(tag))),
-    ]
-}
-
 /// Returns headers with credentials that must get status 401. All of them claim to be an administrator's.
 fn invalid_credentials(site: &Site) -> Vec<(&'static str, String)> {
     let (root, foreign) = (site.root(), Secrets::random().key("root", 0));
@@ -233,7 +203,8 @@ fn invalid_credentials(site: &Site) -> Vec<(&'static str, String)> {
         "X-Amz-Date: {now}\r\nAuthorization: AWS4-HMAC-SHA256 Credential=root/{}/r/s/aws4_request, SignedHeaders=host, Signature=00\r\n",
         &now[..8]
     );
-    let tokens = invalid_tokens(site).into_iter().map(|(what, token)| (what, bearer(&token)));
+    let tokens =
+        invalid_tokens(&site.secrets()).into_iter().map(|(what, token)| (what, bearer(&token)));
     let others = [
         ("nothing", String::new()),
         ("a key of another cluster", bearer(&foreign)),
@@ -308,6 +279,58 @@ fn are_closed(routes: &[Route]) {
 }
 
 #[test]
+fn strangers_cannot_push_the_refusals_of_an_account_out_of_the_audit_log() {
+    let site = Site::closed();
+    let viewer = site.key("viewer", &["viewer"]);
+    (0..1020).for_each(|_| _ = site.ask("GET /auth/me", "").with(401));
+    site.ask("GET /auth/users", &bearer(&viewer)).with(403);
+    let mut nc = site.broker.connect();
+    assert_eq!(nc.ask(&format!("AUTH|{}", site.secrets().key("root", 0))), "OK");
+    wait_for("the refusal is recorded", || {
+        nc.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
+    });
+}
+
+#[test]
+fn the_padding_of_a_chunked_body_is_not_kept_in_memory() {
+    let site = Site::closed();
+    let peak_kib = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", site.broker.pid()));
+        let status = status.expect("it runs");
+        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+        peak.and_then(|kib| kib.parse::<u64>().ok()).expect("a number")
+    };
+    let log_in = |padding| {
+        let chunks = format!("1{}\r\nx\r\n", " ".repeat(padding)).repeat(4000);
+        let head = "POST /auth/login HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n";
+        let answer = site.send(&format!("{head}{JSON}\r\n{chunks}0\r\n\r\n")).lines().next();
+        assert_eq!(answer.expect("a line").expect("read"), "HTTP/1.1 400 Bad Request");
+        peak_kib()
+    };
+    let (plain, padded) = (log_in(0), log_in(8000));
+    assert!(padded < plain + 8_000, "{plain} KiB became {padded}");
+}
+
+#[test]
+fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
+    let site = Site::closed();
+    // The broker answers `Expect` when it begins to read the body.
+    let begin = |credential: &str| {
+        let head = "POST /v1/metrics HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n";
+        let mut lines =
+            site.send(&format!("{head}{credential}Content-Length: 3000000\r\n\r\n")).lines();
+        assert_eq!(lines.next().expect("a line").expect("read"), "HTTP/1.1 100 Continue");
+        lines
+    };
+    let signed = "Authorization: AWS4-HMAC-SHA256 x\r\n";
+    let _known: Vec<_> = (0..9).map(|_| begin(&site.root())).collect();
+    let mut strangers: Vec<_> = (0..9).map(|_| begin(signed)).collect();
+    let replaced = strangers.remove(0).skip(1).map(|line| line.expect("read"));
+    let head: Vec<_> = replaced.take_while(|line| !line.is_empty()).collect();
+    assert!(head[0].contains("503") && head.contains(&"retry-after: 1".to_owned()), "{head:?}");
+}
+
+#[test]
 fn an_sqs_client_is_refused_in_its_own_protocol() {
     let site = Site::closed();
     let (sender, queue) = (
@@ -328,8 +351,9 @@ fn an_sqs_client_is_refused_in_its_own_protocol() {
 #[test]
 fn the_routes_for_logins_refuse_what_is_not_theirs() {
     let site = Site::closed();
-    let (tokens, grant) = (invalid_tokens(&site), "grant_type=client_credentials");
-    let valid = token_of(&site.secrets(), 0);
+    let (tokens, grant) = (invalid_tokens(&site.secrets()), "grant_type=client_credentials");
+    let valid = token_of(&site.secrets(), 800);
+    site.ask("GET /auth/me", &bearer(&valid)).with(200);
     let old = site.secrets().login_link("", 1).replace("/#login=", "");
     for token in tokens.iter().map(|(_, token)| token).chain([&valid, &old]) {
         site.tell("POST /auth/link", "", json!({ "token": token })).with(401);

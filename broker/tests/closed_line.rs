@@ -3,16 +3,14 @@
 mod support;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use aklight_auth::{ACCESS_SECONDS, Attempt, Credential, Gate, GateConfig, ROOT, Secrets};
-use aklight_common::clock::{Clock, ManualClock, SystemClock};
+use aklight_auth::{ACCESS_SECONDS, ROOT, Secrets};
 use aklight_common::wire::Command;
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use support::cluster::Cluster;
+use support::tokens::{invalid_tokens, token_of};
 use support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
 use tempfile::TempDir;
 
@@ -142,31 +140,6 @@ fn logged_in(broker: SocketAddr, credential: &str) -> Nc {
     nc
 }
 
-/// Returns a token of `root` that was issued `age` seconds ago.
-fn token(secrets: &Secrets, age: u64) -> String {
-    let config = GateConfig { is_open: false, secrets: Some(secrets.clone()), ..GateConfig::OPEN };
-    let gate = Gate::new(config, ManualClock::at(SystemClock::new().wall_us() - age * 1_000_000));
-    let (key, from) = (secrets.key(ROOT, 0), IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let caller = gate.admit(&Attempt { credential: Credential::of(&key), from, action: "" });
-    caller.and_then(|caller| caller.access_token()).expect("a token")
-}
-
-/// Returns the claims of a valid token under another algorithm: `none`, or HS256 with the public key as its secret.
-fn forged(secrets: &Secrets, algorithm: &str) -> String {
-    use aws_lc_rs::hmac;
-    let public = &secrets.jwks()["keys"][0];
-    let header = json!({ "typ": "JWT", "alg": algorithm, "kid": public["kid"] }).to_string();
-    let valid = token(secrets, 0);
-    let signed =
-        format!("{}.{}", URL_SAFE_NO_PAD.encode(header), valid.split('.').nth(1).expect("claims"));
-    let key = URL_SAFE_NO_PAD.decode(public["x"].as_str().expect("a key")).expect("base64");
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
-    format!(
-        "{signed}.{}",
-        if algorithm == "none" { String::new() } else { URL_SAFE_NO_PAD.encode(tag) }
-    )
-}
-
 /// Returns the topics in the lines of a listing.
 fn topics(lines: &[String]) -> Vec<&str> {
     let listed = lines.iter().filter(|line| !line.starts_with("END|"));
@@ -184,16 +157,14 @@ fn no_command_is_carried_out_without_a_valid_credential_and_the_right() {
     owner.ask(&broker, "POST /auth/register", &user);
     let of_deleted = answer(support::post(broker.http, "/auth/login", &user.to_string()));
     owner.ask(&broker, "DELETE /auth/users/gone", &json!({}));
-    let invalid = [
-        token(&owner.secrets, ACCESS_SECONDS),
-        token(&Secrets::random(), 0),
+    let others = [
         Secrets::random().key(ROOT, 0),
-        forged(&owner.secrets, "none"),
-        forged(&owner.secrets, "HS256"),
         of_deleted["access_token"].as_str().expect("a token").to_owned(),
     ];
+    let invalid = invalid_tokens(&owner.secrets).map(|(_, token)| token);
+    let invalid = [&invalid[..], &others].concat();
     let without_rights = owner.add_key(&broker, &json!({ "id": "none", "rights": [] }));
-    assert_eq!(logged_in(broker.address, &token(&owner.secrets, 0)).ask("PING|1"), "PONG|1");
+    assert_eq!(logged_in(broker.address, &token_of(&owner.secrets, 0)).ask("PING|1"), "PONG|1");
 
     let mut expect = Vec::new();
     for (line, without_right) in COMMANDS {

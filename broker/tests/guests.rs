@@ -1,5 +1,7 @@
 //! Tests Kafka and MQTT with packets that no library would send in this order. `.ci/doors` runs real clients.
 
+#[path = "guests/closed.rs"]
+mod closed;
 #[path = "guests/frames.rs"]
 mod frames;
 #[path = "guests/kafka.rs"]

@@ -84,7 +84,12 @@ impl Gates {
         gate.runtime.spawn(async move {
             // The result of `converse` below is ignored, because a client may disconnect at any time.
             let place = Arc::new(Place::alone());
-            let link = Link { reading: Box::new(reading), writing: Box::new(writing), place };
+            let link = Link {
+                reading: Box::new(reading),
+                writing: Box::new(writing),
+                place,
+                in_lobby: None,
+            };
             let _ = match protocol {
                 Protocol::Line => {
                     line::converse(link.reading, link.writing, doors.line, link.place).await

@@ -350,22 +350,25 @@ pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
         let denial = Denial::Forbidden(format!("only brokers write to {topic}"));
         return Err(caller.refuse(&action, denial).into());
     }
+    caller.check(&action, &action, |rights| may_write(rights, topic))?;
+    Ok(())
+}
+
+/// Whether these rights allow records in a topic that is not reserved.
+pub fn may_write(rights: &Rights, topic: &str) -> bool {
     // A worker reports its state in a topic that contains its queue's name. The right to work on that queue suffices.
     let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
-    caller.check(&action, &action, |rights| {
-        rights.may_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| rights.may_work(queue))
-    })?;
-    Ok(())
+    rights.may_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| rights.may_work(queue))
 }
 
 /// Checks that a caller may use the sequences of a producer id.
 #[cold]
 pub fn check_producer(caller: &Caller, id: &str) -> Result<(), StoreError> {
+    let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
     if id.starts_with(MOVER_PREFIX) {
         let text = format!("ids that begin with {MOVER_PREFIX} are reserved for brokers");
-        return Err(StoreError::Forbidden(text));
+        return Err(caller.refuse(&action, Denial::Forbidden(text)).into());
     }
-    let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
     caller.check(action, needs, |rights| rights.may_produce_as(id))?;
     Ok(())
 }

@@ -61,7 +61,7 @@ impl Kafka {
         read(&mut Reader { rest: &frame[4..], version: 0 }).expect("a valid response")
     }
 
-    fn ask<T>(&mut self, request: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Option<T>) -> T {
+    pub fn ask<T>(&mut self, request: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Option<T>) -> T {
         self.0.write_all(request).expect("sent");
         self.read(read)
     }
@@ -233,6 +233,19 @@ fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
         assert_eq!(kafka.fetch(name, later + 3).0, 1, "beyond the end of the partition");
     }
     assert_eq!((kafka.fetch("filler", 1).0, kafka.fetch("_all_", 1).0), (1, 1));
+}
+
+#[test]
+fn the_end_of_an_epoch_is_the_end_of_the_partition() {
+    let site = Site::start(&["--partitions", "1"]);
+    let mut kafka = Kafka::connect(site.kafka);
+    let (_, first) = kafka.produce("a", None, 3);
+    let request = request(23, 1, |out| out.count(1).string("a").count(1).i32(0).i32(0));
+    let answer = kafka.ask(&request, |r| {
+        let _head = (r.i32()?, r.string()?, r.i32()?);
+        Some((r.i16()?, r.i32()?, r.i32()?, r.i64()?))
+    });
+    assert_eq!(answer, (0, 0, 0, first + 3));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use aklight_auth::{ROOT, Secrets};
 use aklight_broker::doors::mqtt::packet::{
     self, CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC,
     PUBREL, Packet, SUBACK, SUBSCRIBE,
@@ -11,11 +10,11 @@ use aklight_broker::doors::mqtt::packet::{
 use aklight_common::record::put_varint;
 
 use crate::support::cluster::Cluster;
-use crate::support::{PATIENCE, TWO_SEGMENTS, try_http};
+use crate::support::{PATIENCE, TWO_SEGMENTS};
 use crate::{Site, outlive_retention};
 
 /// The properties of CONNECT for a session that lasts an hour, and for one message in flight.
-const LASTING: &[u8] = &[0x11, 0, 0, 14, 16];
+pub const LASTING: &[u8] = &[0x11, 0, 0, 14, 16];
 const ONE_IN_FLIGHT: &[u8] = &[0x21, 0, 1];
 
 /// The bits of a PUBLISH packet.
@@ -25,7 +24,7 @@ const QOS_2: u8 = 4;
 const DUP: u8 = 8;
 
 /// A client of MQTT 5.
-struct Mqtt(TcpStream);
+pub struct Mqtt(TcpStream);
 
 #[derive(Default, Clone, Copy)]
 pub struct Hello<'a> {
@@ -73,29 +72,6 @@ fn ack(kind: u8, id: u16) -> Vec<u8> {
     frame(kind, &[&id.to_be_bytes()])
 }
 
-impl Site {
-    fn root(&self) -> String {
-        let secrets = Secrets::read(&self.folder.path().join("cluster.secret"));
-        secrets.expect("read").expect("there").key(ROOT, 0)
-    }
-
-    fn http(&self, method: &str, path: &str, body: &str) -> String {
-        let root = self.root();
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
-        );
-        let (status, answer) = try_http(self.broker.http, &head, body).expect("served");
-        assert!(status < 300, "{answer}");
-        answer
-    }
-
-    fn key(&self, account: &str) -> String {
-        let made = self.http("POST", "/auth/keys", account);
-        let json: serde_json::Value = serde_json::from_str(&made).expect(&made);
-        json["key"].as_str().expect(&made).to_owned()
-    }
-}
-
 impl Mqtt {
     fn open(address: SocketAddr) -> Self {
         let socket = TcpStream::connect(address).expect("the door is open");
@@ -110,7 +86,7 @@ impl Mqtt {
     }
 
     /// Connects. Also returns the flag Session Present and the reason code.
-    fn try_connect(address: SocketAddr, hello: Hello<'_>) -> (Self, [u8; 2]) {
+    pub fn try_connect(address: SocketAddr, hello: Hello<'_>) -> (Self, [u8; 2]) {
         let mut this = Self::open(address);
         let answer = this.ask(&connect(hello));
         assert_eq!(answer[0], CONNACK);
@@ -118,7 +94,7 @@ impl Mqtt {
         (this, [answer[at], answer[at + 1]])
     }
 
-    fn connect(address: SocketAddr, hello: Hello<'_>) -> Self {
+    pub fn connect(address: SocketAddr, hello: Hello<'_>) -> Self {
         let (this, [_, reason]) = Self::try_connect(address, hello);
         assert_eq!(reason, 0);
         this
@@ -143,12 +119,12 @@ impl Mqtt {
         self.next()
     }
 
-    fn publish(&mut self, flags: u8, topic: &str, payload: &str) {
+    pub fn publish(&mut self, flags: u8, topic: &str, payload: &str) {
         assert_eq!(self.ask(&publish(QOS_1 | flags, topic, payload)), ack(PUBACK, 1));
     }
 
     /// Returns the reason code.
-    fn subscribe(&mut self, filter: &str, qos: u8) -> u8 {
+    pub fn subscribe(&mut self, filter: &str, qos: u8) -> u8 {
         let answer = self.ask(&subscribe(filter, qos));
         assert_eq!(answer[0], SUBACK);
         answer[answer.len() - 1]
@@ -163,7 +139,7 @@ impl Mqtt {
         (format!("{}={}", message.topic, message.payload.escape_ascii()), id)
     }
 
-    fn take(&mut self) -> String {
+    pub fn take(&mut self) -> String {
         let (message, id) = self.message();
         if id != 0 {
             self.send(&ack(PUBACK, id));

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod inside;
 pub mod load;
 pub mod tmpfs;
+pub mod tokens;
 pub mod voice;
 
 use std::io::{self, BufRead, BufReader, Read, Write};

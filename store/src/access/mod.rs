@@ -117,7 +117,7 @@ impl Access {
 
     /// Records a change in the audit log. A broker that requires no login records nothing, because the author of the
     /// change is unknown.
-    fn record(&self, action: &str) {
+    pub fn record(&self, action: &str) {
         if self.caller.account_name().is_some() {
             self.caller.record(action);
         }

@@ -122,8 +122,8 @@ impl Access {
         Holding { store: self.store.clone(), holder }
     }
 
-    /// Creates a will: a record that is stored when the client is gone. Its topic must be valid. The right to write is
-    /// checked only now, so the will is stored even if the connection ends because the client's key was deleted.
+    /// Creates a will: a record that is stored when the client is gone. Its topic must be valid. [`Self::store_will`]
+    /// does not check the right again, so the will is stored even if the connection ends because its key was deleted.
     ///
     /// # Errors
     /// When the caller may not write to the topic, or a message for a queue has a header that clients may not set.

@@ -20,7 +20,7 @@ use crate::read::barrier::READ_WAIT;
 use crate::replication::Role;
 use crate::sessions::{ClientState, Holder, MetaCommand, SessionError, StateChange, Will};
 use crate::store::Store;
-use crate::writer::Writer;
+use crate::writer::{Writer, may_write};
 
 /// The pause between two rounds. Wills and sessions are timed in whole seconds.
 const ROUND: Duration = Duration::from_millis(500);
@@ -100,7 +100,9 @@ impl Keeper<'_> {
                 Step::StoreWill => Some(ClientState { will: None, ..new }),
                 Step::Delete => None,
             };
-            wills.extend(old.will.as_ref().filter(|_| *step == Step::StoreWill));
+            if *step == Step::StoreWill {
+                wills.extend(self.allowed_will(old)?);
+            }
             let state = state.map(Arc::new);
             changes.push(StateChange { key: key.clone(), replaces: old.version, state });
             bytes += old.bytes;
@@ -111,6 +113,27 @@ impl Keeper<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the will of a state, if the state's account may still write it. A will can be delayed for weeks, and must
+    /// not outlast the revocation of a key.
+    fn allowed_will<'s>(&self, state: &'s ClientState) -> Result<Option<&'s Will>, StoreError> {
+        let Some(will) = &state.will else { return Ok(None) };
+        // The client of an open broker has no account.
+        if state.account.is_empty() {
+            return Ok(Some(will));
+        }
+        let rights = self.store.gate().rights_of(&state.account)?;
+        let is_allowed = rights.and_then(|rights| will.show(|it| may_write(&rights, it.topic)));
+        if is_allowed == Some(true) {
+            return Ok(Some(will));
+        }
+        let text = format!(
+            "a will is not stored, because {} has lost the right to write it",
+            state.account
+        );
+        self.store.events.warn("will", text);
+        Ok(None)
     }
 
     fn now_ms(&self) -> u64 {

@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::LOGIN_BYTES_MAX;
+use crate::places::Place;
 
 /// The size of a read from an idle connection, in bytes.
 const READ_BYTES_MIN: usize = 256;
@@ -32,7 +33,8 @@ pub struct Frame {
 /// The reading half of a connection.
 pub struct Input {
     /// The maximum length of a frame. A longer one is an error of the kind [`io::ErrorKind::FileTooLarge`].
-    pub bytes_max: usize,
+    bytes_max: usize,
+    in_lobby: Option<Place>,
     reading: Box<dyn AsyncRead + Send + Sync + Unpin>,
     buffer: BytesMut,
     length: Length,
@@ -46,13 +48,29 @@ pub struct Input {
 impl Input {
     pub(super) fn new(
         reading: Box<dyn AsyncRead + Send + Sync + Unpin>,
+        in_lobby: Option<Place>,
         length: Length,
         budget: Arc<Semaphore>,
         patience: Duration,
     ) -> Self {
         let (bytes_max, read_bytes) = (LOGIN_BYTES_MAX, READ_BYTES_MIN);
         let buffer = BytesMut::new();
-        Self { bytes_max, reading, buffer, length, read_bytes, budget, patience, large: None }
+        Self {
+            bytes_max,
+            in_lobby,
+            reading,
+            buffer,
+            length,
+            read_bytes,
+            budget,
+            patience,
+            large: None,
+        }
+    }
+
+    /// Lifts the limits for clients that have not logged in: leaves the lobby, and accepts frames up to `bytes_max`.
+    pub fn admit(&mut self, bytes_max: usize) {
+        (self.bytes_max, self.in_lobby) = (bytes_max, None);
     }
 
     fn wanted(&self) -> io::Result<Option<usize>> {

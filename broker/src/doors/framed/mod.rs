@@ -42,6 +42,8 @@ pub struct Link {
     pub writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     /// The slot that the connection holds under the connection limit.
     pub place: Arc<Place>,
+    /// The connection's place in the lobby of a closed broker, which it holds until it has logged in.
+    pub in_lobby: Option<Place>,
 }
 
 /// The state that all connections of one protocol (Kafka or MQTT) share.
@@ -60,7 +62,8 @@ impl Common {
 
     /// Returns the two halves of a connection. `length` tells the length of a frame from its first bytes.
     pub(super) fn open(&self, link: Link, length: input::Length) -> (Input, Output) {
-        let input = Input::new(link.reading, length, self.large_frames.clone(), self.stalled_max);
+        let budget = self.large_frames.clone();
+        let input = Input::new(link.reading, link.in_lobby, length, budget, self.stalled_max);
         (input, Output::new(link.writing, self.stalled_max))
     }
 

@@ -2,6 +2,8 @@
 //!
 //! At the maximum, a new connection replaces one that has not logged in within a second ([`Places`]). A client that has
 //! logged in is kept even if idle. Neither protocol can tell a client why it is refused before its first request.
+//!
+//! On a closed broker, a connection also needs a place in the lobby ([`Places::lobby`]) until it has logged in.
 
 use std::io;
 use std::net::SocketAddr;
@@ -77,6 +79,7 @@ impl Port {
         }
         let serving = Arc::new(Serving { store, acceptor, protocol, warned: None.into() });
         let (store, connections) = (&serving.store, TaskTracker::new());
+        let lobby = (!store.gate().is_open()).then(|| Places::lobby(clock.clone()));
         let places = Places::new(connections_max, QUIET, clock);
         let accept = || select_all(listeners.iter().map(|listener| Box::pin(listener.accept())));
         while let Some((accepted, nth, _)) = store.stopping().run_until_cancelled(accept()).await {
@@ -88,6 +91,12 @@ impl Port {
                     continue;
                 }
             };
+            let in_lobby = lobby.as_ref().map(|lobby| lobby.take(peer.ip()));
+            if let Some(None) = in_lobby {
+                store.stats().connections_refused.inc();
+                continue;
+            }
+            let in_lobby = in_lobby.flatten().inspect(|place| place.serve(false));
             let Some(place) = places.take(peer.ip()).map(Arc::new) else {
                 store.stats().connections_refused.inc();
                 serving.warn(format_args!(
@@ -97,8 +106,9 @@ impl Port {
             };
             let (serving, converse) = (serving.clone(), converse.clone());
             connections.spawn(async move {
+                let evicted = in_lobby.as_ref().unwrap_or(&place).lost().clone();
                 let served = async {
-                    let link = Box::pin(serving.enter(socket, place.clone())).await?;
+                    let link = Box::pin(serving.enter(socket, place.clone(), in_lobby)).await?;
                     // The future is boxed, so that the task does not reserve memory for it twice.
                     Box::pin(converse(link, nth)).await
                 };
@@ -108,6 +118,7 @@ impl Port {
                     biased;
                     _ = fault.wait_for(|fault| *fault == Some(Fault::Dead)) => {}
                     () = place.lost().cancelled() => {}
+                    () = evicted.cancelled() => {}
                     served = served => serving.note_end(peer, served),
                 }
                 serving.store.stats().connections.dec();
@@ -125,7 +136,12 @@ impl Port {
 }
 
 impl Serving {
-    async fn enter(&self, socket: TcpStream, place: Arc<Place>) -> io::Result<Link> {
+    async fn enter(
+        &self,
+        socket: TcpStream,
+        place: Arc<Place>,
+        in_lobby: Option<Place>,
+    ) -> io::Result<Link> {
         socket.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
         SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
@@ -139,7 +155,7 @@ impl Serving {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let (reading, writing) = accepted.split();
-        Ok(Link { reading, writing, place })
+        Ok(Link { reading, writing, place, in_lobby })
     }
 
     fn note_end(&self, peer: SocketAddr, served: io::Result<()>) {

@@ -59,7 +59,8 @@ pub async fn converse(link: Link, door: Arc<KafkaDoor>, listener: usize) -> io::
     let (mut input, mut output) = door.common.open(link, length);
     let mut login_wait = LOGIN_WAIT;
     if store.gate().is_open() {
-        (input.bytes_max, login_wait) = (REQUEST_BYTES_MAX, Duration::MAX);
+        input.admit(REQUEST_BYTES_MAX);
+        login_wait = Duration::MAX;
     }
     let admitting =
         timeout(login_wait, login::admit(&door.common, place.from(), &mut input, &mut output));
@@ -68,7 +69,7 @@ pub async fn converse(link: Link, door: Arc<KafkaDoor>, listener: usize) -> io::
     };
     let ((access, _counted), first) = admitted?;
     place.serve(true);
-    input.bytes_max = REQUEST_BYTES_MAX;
+    input.admit(REQUEST_BYTES_MAX);
     let client = Client {
         door,
         access,

@@ -381,6 +381,9 @@ pub(super) async fn delete(client: &Client, ids: List<'_, &str>, out: &mut Out) 
             }
         };
         let code = deleted.await.err().unwrap_or(NONE);
+        if code == NONE {
+            client.access.record(&format!("delete the Kafka group {id}"));
+        }
         out.string(id).i16(code);
     }
 }

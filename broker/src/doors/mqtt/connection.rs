@@ -97,7 +97,6 @@ impl Connection {
         let (peer, opened) = opening::open(&door, place.from(), &mut input, &mut output).await?;
         let Opened { access, counted, client_id, held, mut session, silence_max } = opened;
         place.serve(true);
-        input.bytes_max = PACKET_BYTES_MAX;
         let state = held.state().map_err(io::Error::other)?;
         let (token, window) = (state.holder.map(|holder| holder.token), peer.window);
         let me = Member { client_id, session: state.id, token, window, assigned: Vec::new() };

@@ -64,7 +64,7 @@ pub(super) async fn open(
         || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
     let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
     let peer = Peer::new(is_v5, connect.as_ref().ok());
-    let opened = async { accept(door, from, &peer, connect?, &mut output.bytes).await };
+    let opened = async { accept(door, from, &peer, connect?, input, &mut output.bytes).await };
     match opened.await {
         Ok(opened) => Ok((peer, opened)),
         Err(mut reason) => {
@@ -87,6 +87,7 @@ async fn accept(
     from: IpAddr,
     peer: &Peer,
     connect: Connect<'_>,
+    input: &mut Input,
     out: &mut Vec<u8>,
 ) -> Result<Opened, Reason> {
     let Connect { clean_start, mut keep_alive, properties, .. } = connect;
@@ -107,6 +108,7 @@ async fn accept(
             other => StoreError::from(other).into(),
         },
     )?;
+    input.admit(PACKET_BYTES_MAX);
     let client_id = if is_nameless {
         format!("{:016x}", rand::random::<u64>())
     } else {

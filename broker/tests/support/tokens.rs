@@ -1,0 +1,35 @@
+//! Makes valid and invalid access tokens of `root`.
+
+use aklight_auth::{ACCESS_SECONDS, Attempt, Credential, Gate, GateConfig, ROOT, Secrets};
+use aklight_common::clock::{ManualClock, SystemClock};
+use aws_lc_rs::hmac;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::json;
+
+/// Returns an access token of `root` that was issued some seconds ago.
+pub fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
+    let clock = ManualClock::at(SystemClock::shared().wall_us() - age_seconds * 1_000_000);
+    let config = GateConfig { is_open: false, secrets: Some(secrets.clone()), ..GateConfig::OPEN };
+    let key = secrets.key(ROOT, 0);
+    let attempt = Attempt { credential: Credential::of(&key), from: [0; 4].into(), action: "" };
+    Gate::new(config, clock).admit(&attempt).and_then(|root| root.access_token()).expect("a token")
+}
+
+/// Returns tokens that a broker with these secrets must refuse, each after its description.
+pub fn invalid_tokens(secrets: &Secrets) -> [(&'static str, String); 4] {
+    let (valid, public) = (token_of(secrets, 0), &secrets.jwks()["keys"][0]);
+    let unsigned = |algorithm: &str| {
+        let header = json!({"typ": "JWT", "alg": algorithm, "kid": public["kid"]}).to_string();
+        format!("{}.{}", URL_SAFE_NO_PAD.encode(header), valid.split('.').nth(1).expect("claims"))
+    };
+    let public_key = URL_SAFE_NO_PAD.decode(public["x"].as_str().expect("a key")).expect("base64");
+    let tag =
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), unsigned("HS256").as_bytes());
+    [
+        ("expired", token_of(secrets, ACCESS_SECONDS)),
+        ("of another cluster", token_of(&Secrets::random(), 0)),
+        ("alg none", format!("{}.", unsigned("none"))),
+        ("HS256", format!("{}.{}", unsigned("HS256"), URL_SAFE_NO_PAD.encode(tag))),
+    ]
+}
