@@ -184,7 +184,7 @@ pub struct Line {
 
 /// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
+pub enum QueryResult {
     /// A number, as a line without labels.
     Scalar(Line),
     /// An instant vector. Each line has a value.

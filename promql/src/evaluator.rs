@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use crate::aggregate;
-use crate::data::{Answer, Error, Line, Need, Sample, Selection, Series, Source, Steps};
+use crate::data::{Error, Line, Need, QueryResult, Sample, Selection, Series, Source, Steps};
 use crate::expr::{Aggregation, Binary, Expr, Grouping};
 use crate::functions::{self, Function, map, values_at};
 use crate::labels::{Labels, NAME, set};
@@ -38,18 +38,18 @@ struct Ranges {
     range_ms: i64,
 }
 
-pub fn answer(expr: &Expr, steps: Steps, source: &mut dyn Source) -> Result<Answer, Error> {
+pub fn answer(expr: &Expr, steps: Steps, source: &mut dyn Source) -> Result<QueryResult, Error> {
     let mut evaluator = Evaluator { source, bytes: 0, reads: 0 };
     Ok(match expr.kind() {
-        Type::Text => Answer::Text(expr.text().to_owned()),
-        Type::Scalar => Answer::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
-        Type::Vector => Answer::Vector(evaluator.vector(expr, steps)?),
+        Type::Text => QueryResult::Text(expr.text().to_owned()),
+        Type::Scalar => QueryResult::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
+        Type::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
         Type::Range => {
             let Ranges { mut series, ends, range_ms } = evaluator.ranges(expr, steps, Need::All)?;
             let span = ends.first_ms() - range_ms..=ends.first_ms();
             series.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
             series.retain(|it| !it.samples.is_empty());
-            Answer::Range(series)
+            QueryResult::Range(series)
         }
     })
 }

@@ -30,7 +30,7 @@ mod statistics;
 mod types;
 mod windows;
 
-pub use data::{Answer, Error, Line, Need, Sample, Selection, Series, Source, Steps};
+pub use data::{Error, Line, Need, QueryResult, Sample, Selection, Series, Source, Steps};
 pub use labels::{Labels, NAME};
 pub use lexer::duration_ms;
 pub use matcher::Matcher;
@@ -64,7 +64,7 @@ impl Query {
     ///
     /// # Errors
     /// When the query cannot be computed for this data, exceeds a limit, or the source fails.
-    pub fn at(&self, ms: i64, source: &mut dyn Source) -> Result<Answer, Error> {
+    pub fn at(&self, ms: i64, source: &mut dyn Source) -> Result<QueryResult, Error> {
         evaluator::answer(&self.0, Steps::new(ms, ms, 1)?, source)
     }
 
@@ -79,8 +79,8 @@ impl Query {
             Type::Range | Type::Text => None,
         };
         let mut lines = match answer {
-            Some(Answer::Scalar(line)) => vec![line],
-            Some(Answer::Vector(lines)) => lines,
+            Some(QueryResult::Scalar(line)) => vec![line],
+            Some(QueryResult::Vector(lines)) => lines,
             _ => {
                 return Err(Error::Invalid(format!(
                     "{kind} has no values over time: use an instant query"

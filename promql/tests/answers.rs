@@ -1,7 +1,7 @@
 //! Compares the evaluator with recorded answers of Prometheus, and tests its limits.
 
 use aklight_promql::{
-    Answer, Error, Labels, Line, Query, Sample, Selection, Series, Source, Steps,
+    Error, Labels, Line, Query, QueryResult, Sample, Selection, Series, Source, Steps,
 };
 
 const SCRIPT: &str = include_str!("answers.txt");
@@ -42,8 +42,8 @@ fn stored() -> Stored {
 
 fn at_now(query: &str, source: &mut Stored) -> Result<Vec<Line>, Error> {
     Ok(match Query::parse(query)?.at(NOW_MS, source)? {
-        Answer::Scalar(line) => vec![line],
-        Answer::Vector(lines) => lines,
+        QueryResult::Scalar(line) => vec![line],
+        QueryResult::Vector(lines) => lines,
         other => panic!("{other:?}"),
     })
 }

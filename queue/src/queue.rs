@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::fact::{Fact, Ids, Removal};
 use crate::history::Histories;
 use crate::message::{Options, group_of, size};
-use crate::run::{Each, Moment, Move, Run, State, Turn, size_class};
+use crate::run::{Each, MessageState, Moment, Move, Run, Turn, size_class};
 use crate::runs::{Limits, Runs};
 
 /// The maximum number of runs of messages in one fact that the leader generates. Further runs go into the next fact.
@@ -183,7 +183,7 @@ impl Queue {
                 for back in messages {
                     self.change(back.ids(), holds(back), now, |this, ids, each| {
                         this.histories.add(ids, back.attempt, time_ms, reason);
-                        each.state = State::Waiting;
+                        each.state = MessageState::Waiting;
                         each.delay(time_ms, delay_ms);
                     });
                 }
@@ -195,7 +195,7 @@ impl Queue {
                         may_hold(held, hold_ms, any_attempt),
                         now,
                         |_, _, each| {
-                            each.state = State::InHand { hold_ms };
+                            each.state = MessageState::InHand { hold_ms };
                         },
                     );
                 }
@@ -227,7 +227,7 @@ impl Queue {
             if each.attempts == 0 {
                 each.first_taken_ms = time_ms;
             }
-            (each.state, each.attempts) = (State::InHand { hold_ms }, taken.attempt);
+            (each.state, each.attempts) = (MessageState::InHand { hold_ms }, taken.attempt);
             each.delay(time_ms, 0);
         });
     }
@@ -241,7 +241,7 @@ impl Queue {
                 this.histories.add(ids, each.attempts, ms, TIMED_OUT);
             }
             let moving = Move { first_id, first_sequence, to: to.cloned(), dead };
-            each.state = State::Moving(Arc::new(moving));
+            each.state = MessageState::Moving(Arc::new(moving));
         });
     }
 
@@ -294,7 +294,7 @@ impl Queue {
                 at: run.at + (id - first),
                 first_taken_ms: run.each.first_taken_ms,
                 moving: match &run.each.state {
-                    State::Moving(moving) => Some(moving.clone()),
+                    MessageState::Moving(moving) => Some(moving.clone()),
                     _ => None,
                 },
             }
@@ -395,7 +395,7 @@ fn holds(receipt: Receipt) -> impl Fn(&Each) -> bool {
 /// Returns a predicate that matches messages whose timeout this receipt may set to `new_ms`. See [`Fact::Hold`].
 fn may_hold(receipt: Receipt, new_ms: u32, any_attempt: bool) -> impl Fn(&Each) -> bool {
     move |each| {
-        let is_longer = matches!(each.state, State::InHand { hold_ms } if hold_ms <= new_ms);
+        let is_longer = matches!(each.state, MessageState::InHand { hold_ms } if hold_ms <= new_ms);
         holds(receipt)(each) || any_attempt && each.attempts > receipt.attempt && is_longer
     }
 }

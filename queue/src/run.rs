@@ -65,14 +65,14 @@ pub(crate) struct Each {
     pub first_taken_ms: u64,
     pub attempts: u32,
     pub size_class: u8,
-    pub state: State,
+    pub state: MessageState,
     #[serde(skip)]
     pub turn: Turn,
 }
 
 /// The state of a message according to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) enum State {
+pub(crate) enum MessageState {
     #[default]
     Waiting,
     /// A worker has taken the message. The state remains after the timeout passes, because a timeout writes no record.
@@ -149,10 +149,10 @@ impl Each {
     /// Sets `turn` according to `state`, and so starts the delay or the visibility timeout, if there is one.
     pub fn start_timer(&mut self, now: Moment) {
         self.turn = match self.state {
-            State::Moving(_) => Turn::Moving,
-            State::InHand { hold_ms } => Turn::HeldUntil(now.after(hold_ms.into())),
+            MessageState::Moving(_) => Turn::Moving,
+            MessageState::InHand { hold_ms } => Turn::HeldUntil(now.after(hold_ms.into())),
             // The wait is limited to `delay_ms`, because `due_ms` may come from a clock that is ahead of this one.
-            State::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
+            MessageState::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
                 0 => Turn::Ready,
                 ms => Turn::DelayedUntil(now.after(ms.min(self.delay_ms.into()))),
             },
@@ -160,10 +160,10 @@ impl Each {
     }
 
     pub const fn is_in_hand(&self) -> bool {
-        matches!(self.state, State::InHand { .. })
+        matches!(self.state, MessageState::InHand { .. })
     }
 
     pub const fn is_moving(&self) -> bool {
-        matches!(self.state, State::Moving(_))
+        matches!(self.state, MessageState::Moving(_))
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use aklight_common::queue::Counts;
 
-use crate::run::{Each, Moment, Run, State, Turn};
+use crate::run::{Each, MessageState, Moment, Run, Turn};
 
 /// The settings of a queue that decide in which indexes a run belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -153,7 +153,7 @@ impl Runs {
         if let Turn::DelayedUntil(until) | Turn::HeldUntil(until) = each.turn {
             set(&mut self.timers, (until, id), is_added);
         }
-        if let State::Moving(moving) = &each.state {
+        if let MessageState::Moving(moving) = &each.state {
             set(&mut self.moving, (moving.sequence(id), id), is_added);
         } else if self.limits.is_spent(each) {
             set(&mut self.spent, id, is_added);

@@ -323,7 +323,7 @@ fn describe(table: &Table) -> Vec<String> {
             for id in Ids(*first, run.count).range() {
                 let mut each = run::Each { turn: run::Turn::Ready, ..run.each.clone() };
                 let sequence = match std::mem::take(&mut each.state) {
-                    run::State::Moving(moving) => format!("{}", moving.sequence(id)),
+                    run::MessageState::Moving(moving) => format!("{}", moving.sequence(id)),
                     state => format!("{state:?}"),
                 };
                 lines.push(format!("{id} {:?} {sequence} {each:?}", queue.place_of(id)));

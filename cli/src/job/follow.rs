@@ -6,7 +6,7 @@
 use std::process::Stdio;
 
 use aklight_common::client::{ClientConfig, Pool};
-use aklight_common::jobs::{Action, Handover, Job, Journal, State, Status};
+use aklight_common::jobs::{Action, Handover, Job, JobState, Journal, Status};
 use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -66,7 +66,7 @@ impl<'a> Jobs<'a> {
             let known = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
             let known = known.unwrap_or_else(|| Status::new(job.clone(), order));
             let ts = self.journal.pool.time_ms().await?;
-            let stopped = Status { ts, order, state: State::Stopped, ..known };
+            let stopped = Status { ts, order, state: JobState::Stopped, ..known };
             self.journal.write(&job.status_topic(), &stopped).await?;
         }
         Ok(())
@@ -95,7 +95,7 @@ impl<'a> Jobs<'a> {
                 }
                 let has_answered = !status.is_retrying && status.answer_ts >= Some(ordered_ms);
                 let goes_on_alone = job.every_ms.is_some() && beside.is_none() && has_answered;
-                if status.state != State::Running || goes_on_alone {
+                if status.state != JobState::Running || goes_on_alone {
                     return Ok(status);
                 }
                 show(bar, &status);
@@ -142,8 +142,8 @@ pub fn check(status: &Status) -> anyhow::Result<()> {
     let lines = status.error.iter().flat_map(|error| error.lines());
     let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
     match status.state {
-        State::Failed => bail!("{}", error.join("\n")),
-        State::Stopped => bail!("the job was stopped"),
-        State::Running | State::Done => Ok(()),
+        JobState::Failed => bail!("{}", error.join("\n")),
+        JobState::Stopped => bail!("the job was stopped"),
+        JobState::Running | JobState::Done => Ok(()),
     }
 }

@@ -12,7 +12,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use aklight_common::jobs::{Action, Job, JournalError, State, Status, Target, unsettled};
+use aklight_common::jobs::{Action, Job, JobState, JournalError, Status, Target, unsettled};
 use aklight_common::settings::EXIT_INTERRUPTED;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
@@ -98,7 +98,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
             }
             Retry { name, .. } => {
                 let status = named(&jobs, name).await?;
-                let is_unfinished = matches!(status.state, State::Failed | State::Stopped);
+                let is_unfinished = matches!(status.state, JobState::Failed | JobState::Stopped);
                 ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
                 return order(&jobs, Action::Retry, &status.job, output).await;
             }
@@ -106,7 +106,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
             Dead { name, .. } => dead(&jobs, name.as_deref(), output).await?,
             Stop { name, .. } => {
                 let status = named(&jobs, name).await?;
-                ensure!(status.state == State::Running, "the job {name} does not run");
+                ensure!(status.state == JobState::Running, "the job {name} does not run");
                 jobs.stop(&status.job).await?;
             }
         }
@@ -155,7 +155,7 @@ async fn order(
         }
         (_, Format::Json) => output.line(&json!(status).to_string())?,
         (Target::Topic(place) | Target::File(place), Format::Table) => {
-            let state = if status.state == State::Done { "is done" } else { "keeps running" };
+            let state = if status.state == JobState::Done { "is done" } else { "keeps running" };
             output
                 .line(&format!("{name} {state}: {} rows were written to {place}", status.rows))?;
         }

@@ -17,7 +17,7 @@ use aklight_common::worker::BreakerState;
 pub const SUCCESSES: u32 = 3;
 
 #[derive(Debug, Clone, Copy)]
-enum State {
+enum Circuit {
     Closed { failures: u32 },
     Open { until_ms: u64 },
     HalfOpen { successes: u32, is_trying: bool },
@@ -46,7 +46,7 @@ pub enum Outcome {
 pub struct Breaker {
     failures_max: u32,
     pause_ms: u64,
-    state: State,
+    state: Circuit,
     /// The number of changes from one state to another.
     turn: u64,
 }
@@ -54,26 +54,28 @@ pub struct Breaker {
 impl Breaker {
     /// Returns a closed breaker. It opens for `pause_ms` after `failures_max` failures in a row (0 means never).
     pub fn new(failures_max: u32, pause_ms: u64) -> Self {
-        Self { failures_max, pause_ms, state: State::Closed { failures: 0 }, turn: 0 }
+        Self { failures_max, pause_ms, state: Circuit::Closed { failures: 0 }, turn: 0 }
     }
 
     /// Returns the breaker's state in the form that the worker's reports use.
     pub fn state(&self) -> BreakerState {
         match self.state {
-            State::Closed { .. } => BreakerState::Closed,
-            State::Open { .. } => BreakerState::Open,
-            State::HalfOpen { .. } => BreakerState::HalfOpen,
+            Circuit::Closed { .. } => BreakerState::Closed,
+            Circuit::Open { .. } => BreakerState::Open,
+            Circuit::HalfOpen { .. } => BreakerState::HalfOpen,
         }
     }
 
     /// Returns a pass if a message may be taken now.
     pub fn admit(&mut self, now_ms: u64) -> Option<Pass> {
         match &mut self.state {
-            State::Closed { .. } => {}
-            State::Open { until_ms } if now_ms < *until_ms => return None,
-            State::Open { .. } => self.turn_to(State::HalfOpen { successes: 0, is_trying: true }),
-            State::HalfOpen { is_trying: true, .. } => return None,
-            State::HalfOpen { is_trying, .. } => *is_trying = true,
+            Circuit::Closed { .. } => {}
+            Circuit::Open { until_ms } if now_ms < *until_ms => return None,
+            Circuit::Open { .. } => {
+                self.turn_to(Circuit::HalfOpen { successes: 0, is_trying: true })
+            }
+            Circuit::HalfOpen { is_trying: true, .. } => return None,
+            Circuit::HalfOpen { is_trying, .. } => *is_trying = true,
         }
         Some(Pass { turn: self.turn })
     }
@@ -83,28 +85,28 @@ impl Breaker {
         if pass.turn != self.turn {
             return;
         }
-        let open = State::Open { until_ms: now_ms.saturating_add(self.pause_ms) };
+        let open = Circuit::Open { until_ms: now_ms.saturating_add(self.pause_ms) };
         match (&mut self.state, outcome) {
-            (State::Closed { failures }, Outcome::Success) => *failures = 0,
-            (State::Closed { failures }, Outcome::Failure) => {
+            (Circuit::Closed { failures }, Outcome::Success) => *failures = 0,
+            (Circuit::Closed { failures }, Outcome::Failure) => {
                 *failures = failures.saturating_add(1);
                 if *failures == self.failures_max {
                     self.turn_to(open);
                 }
             }
-            (State::HalfOpen { .. }, Outcome::Failure) => self.turn_to(open),
-            (State::HalfOpen { successes, is_trying }, _) => {
+            (Circuit::HalfOpen { .. }, Outcome::Failure) => self.turn_to(open),
+            (Circuit::HalfOpen { successes, is_trying }, _) => {
                 *is_trying = false;
                 *successes += u32::from(outcome == Outcome::Success);
                 if *successes == SUCCESSES {
-                    self.turn_to(State::Closed { failures: 0 });
+                    self.turn_to(Circuit::Closed { failures: 0 });
                 }
             }
-            (State::Closed { .. }, Outcome::Unknown) | (State::Open { .. }, _) => {}
+            (Circuit::Closed { .. }, Outcome::Unknown) | (Circuit::Open { .. }, _) => {}
         }
     }
 
-    fn turn_to(&mut self, state: State) {
+    fn turn_to(&mut self, state: Circuit) {
         self.state = state;
         self.turn += 1;
     }

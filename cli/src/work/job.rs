@@ -25,7 +25,7 @@ use super::environment::Variables;
 use super::guard::Guard;
 use super::link::{Link, is_passing};
 use super::process::Process;
-use super::state::{Phase, State};
+use super::state::{Phase, WorkerState};
 
 /// How long a RECEIVE waits. An idle job notices a signal or an open breaker only after this time.
 const WAIT_MS: u32 = 1000;
@@ -60,7 +60,7 @@ pub struct Job<'a> {
     /// The worker's settings.
     pub args: &'a WorkArgs,
     /// The state that all jobs share.
-    pub state: &'a State,
+    pub state: &'a WorkerState,
     /// The process that kills the commands if the worker dies.
     pub guard: &'a Guard,
 }

@@ -38,7 +38,7 @@ use guard::Guard;
 use job::Job;
 use link::Link;
 use reports::Reports;
-use state::{Phase, State};
+use state::{Phase, WorkerState};
 
 /// How long the worker tries to return the messages of killed commands. The brokers return the rest by themselves.
 const RETURN_WAIT: Duration = Duration::from_secs(3);
@@ -73,7 +73,7 @@ async fn work(
     reports: &Reports,
 ) -> anyhow::Result<u8> {
     let breaker = Breaker::new(args.breaker_failures, args.breaker_pause_ms.into());
-    let state = State::new(SystemClock::shared(), breaker, args.jobs);
+    let state = WorkerState::new(SystemClock::shared(), breaker, args.jobs);
     let job = Job { args, state: &state, guard };
     let (code, failure) = (Cell::new(EXIT_DONE), RefCell::new(None));
     let signals = obey_signals(&state, &code)?;
@@ -101,7 +101,7 @@ async fn work(
 }
 
 /// Returns a future that changes the phase for each signal, and sets the exit code. It ends when the jobs must end.
-fn obey_signals(state: &State, code: &Cell<u8>) -> std::io::Result<impl Future<Output = ()>> {
+fn obey_signals(state: &WorkerState, code: &Cell<u8>) -> std::io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {

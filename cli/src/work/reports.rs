@@ -16,7 +16,7 @@ use anyhow::{Context, bail};
 use tokio::time::{sleep, timeout};
 
 use super::link::{Link, is_passing};
-use super::state::{Phase, State};
+use super::state::{Phase, WorkerState};
 
 /// The shortest time between two reports. It keeps a fast worker from writing a report for each message.
 const GAP: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Reports {
     }
 
     /// Sends a report after each change and at regular intervals, until the worker has ended.
-    pub async fn send(&self, mut link: Link, state: &State) {
+    pub async fn send(&self, mut link: Link, state: &WorkerState) {
         let regular = async {
             while self.send_one(&mut link, state).await {
                 sleep(GAP).await;
@@ -74,7 +74,7 @@ impl Reports {
     }
 
     /// Sends one report. Returns false if the broker will refuse all reports.
-    async fn send_one(&self, link: &mut Link, state: &State) -> bool {
+    async fn send_one(&self, link: &mut Link, state: &WorkerState) -> bool {
         let topic = self.topic.as_str();
         let payload = serde_json::to_vec(&state.report()).unwrap_or_default();
         match link.ask(async |client| client.produce(topic, topic.as_bytes(), &payload).await).await

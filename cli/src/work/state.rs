@@ -25,7 +25,7 @@ pub enum Phase {
 }
 
 /// The state of a worker.
-pub struct State {
+pub struct WorkerState {
     clock: SharedClock,
     breaker: RefCell<Breaker>,
     report: RefCell<Report>,
@@ -35,7 +35,7 @@ pub struct State {
     pub changed: Notify,
 }
 
-impl State {
+impl WorkerState {
     /// Returns the state of a worker that has done nothing yet.
     pub fn new(clock: SharedClock, breaker: Breaker, jobs: u32) -> Self {
         let report = Report {

@@ -21,7 +21,7 @@ mod reports;
 pub use job::{Format, Job, Target, Work, check_name};
 pub use journal::{Feed, Journal, JournalError, Position};
 pub use reports::{
-    Action, Commit, DeadLetter, Handover, Lease, Order, Stage, State, Status, Worker, unsettled,
+    Action, Commit, DeadLetter, Handover, JobState, Lease, Order, Stage, Status, Worker, unsettled,
 };
 
 /// The key of all records about jobs.

@@ -94,7 +94,7 @@ pub struct DeadLetter {
 /// The state of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum JobState {
     /// The job is being computed, or waits for its next run.
     Running,
     /// The output is published.
@@ -105,7 +105,7 @@ pub enum State {
     Stopped,
 }
 
-impl State {
+impl JobState {
     /// Every state.
     pub const ALL: [Self; 4] = [Self::Running, Self::Done, Self::Failed, Self::Stopped];
 
@@ -133,7 +133,7 @@ pub struct Status {
     /// Whether the last order is a retry that is not finished.
     pub is_retrying: bool,
     /// The state.
-    pub state: State,
+    pub state: JobState,
     /// The number of runs whose output is published.
     pub runs: u64,
     /// The number of rows that all runs have published.
@@ -161,7 +161,7 @@ impl Status {
             job,
             order,
             is_retrying: false,
-            state: State::Running,
+            state: JobState::Running,
             runs: 0,
             rows: 0,
             answer_ts: None,

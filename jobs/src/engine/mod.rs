@@ -77,7 +77,7 @@ pub struct Query<'a> {
 
 /// Where a plan runs.
 #[derive(Debug, Clone, Copy)]
-pub enum Place {
+pub enum Placement {
     /// In this process, on all processors.
     Here,
     /// In this process, as one task.
@@ -103,15 +103,15 @@ impl Engine {
     }
 
     /// Returns the workers if there are any, and this process otherwise.
-    pub async fn best_place(&self) -> Place {
+    pub async fn best_place(&self) -> Placement {
         match &self.scheduler {
-            Some(scheduler) => scheduler.slots().await.map_or(Place::Here, Place::Workers),
-            None => Place::Here,
+            Some(scheduler) => scheduler.slots().await.map_or(Placement::Here, Placement::Workers),
+            None => Placement::Here,
         }
     }
 
     /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
-    pub fn session(&self, input: &Input<'_>, place: Place) -> Result<Session> {
+    pub fn session(&self, input: &Input<'_>, place: Placement) -> Result<Session> {
         let pool = &self.journal.pool;
         let runtime =
             runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
@@ -119,9 +119,9 @@ impl Engine {
             .with_default_features()
             .with_runtime_env(runtime.build_arc()?);
         let state = match place {
-            Place::Here => state,
-            Place::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
-            Place::Workers(slots) => state
+            Placement::Here => state,
+            Placement::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
+            Placement::Workers(slots) => state
                 .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
                 .with_optimizer_rules(ballista_default_optimizer_rules()),
         };
@@ -150,18 +150,18 @@ impl Engine {
         // Workers are not used after a COPY. A worker failure repeats all statements, and a COPY cannot be repeated.
         let has_copied = earlier.iter().any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in earlier {
-            collect(self.run(input, query, statement, Place::Here).await?).await?;
+            collect(self.run(input, query, statement, Placement::Here).await?).await?;
         }
         // A job with `last` has little to do in each run. Workers would only delay it.
         let suits =
-            query.last.is_none() && self.session(input, Place::Here)?.suits_workers(&statement);
-        let place = if suits && !has_copied { self.best_place().await } else { Place::Here };
+            query.last.is_none() && self.session(input, Placement::Here)?.suits_workers(&statement);
+        let place = if suits && !has_copied { self.best_place().await } else { Placement::Here };
         let rows = self.run(input, query, statement.clone(), place).await?;
         if !query.verify {
             return Ok(rows);
         }
         let (schema, first) = (rows.schema(), collect(rows).await?);
-        let second = collect(self.run(input, query, statement, Place::Serial).await?).await?;
+        let second = collect(self.run(input, query, statement, Placement::Serial).await?).await?;
         verify::compare(&first, &second)?;
         Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
     }
@@ -171,7 +171,7 @@ impl Engine {
         input: &Input<'_>,
         query: &Query<'_>,
         statement: Statement,
-        place: Place,
+        place: Placement,
     ) -> Result<SendableRecordBatchStream> {
         let session = self.session(input, place)?;
         if let Some(from) = query.from {
@@ -191,9 +191,9 @@ impl Engine {
         &self,
         session: &Session,
         plan: SubmitPlan,
-        place: Place,
+        place: Placement,
     ) -> Result<SendableRecordBatchStream> {
-        if let (Place::Workers(_), Some(scheduler)) = (place, &self.scheduler) {
+        if let (Placement::Workers(_), Some(scheduler)) = (place, &self.scheduler) {
             return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
         }
         let plan = match plan {

@@ -25,7 +25,7 @@ use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, Input, Place, Session, catalog};
+use crate::engine::{Engine, Input, Placement, Session, catalog};
 use crate::failure::TEMPORARY;
 use crate::log::{LOG_URL, Shape};
 pub use operator::Codec;
@@ -83,7 +83,7 @@ impl Pipeline<'_> {
     /// Runs the programs. It is an error if they write more than `bytes_max`.
     pub async fn run(&self, engine: &Engine, input: &Input<'_>, bytes_max: usize) -> Result<Lines> {
         let place = engine.best_place().await;
-        if matches!(place, Place::Here) {
+        if matches!(place, Placement::Here) {
             let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
             ensure!(
                 !is_for_workers,

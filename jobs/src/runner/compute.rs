@@ -11,7 +11,7 @@ use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::arrow::ipc::{reader::StreamReader, writer::StreamWriter};
 use futures::StreamExt;
 
-use crate::engine::{Engine, Input, Place, Query};
+use crate::engine::{Engine, Input, Placement, Query};
 use crate::output;
 use crate::programs::Pipeline;
 
@@ -47,7 +47,7 @@ pub async fn compute(
         Work::Sql { sql, from, last, verify } => {
             let last = match last {
                 Some(columns) => {
-                    let schema = engine.session(input, Place::Here)?.schema_of(columns).await?;
+                    let schema = engine.session(input, Placement::Here)?.schema_of(columns).await?;
                     Some((schema, rows_in(&kept(earlier.previous).await?)?))
                 }
                 None => None,

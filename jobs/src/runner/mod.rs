@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use aklight_common::client::Backoff;
 use aklight_common::jobs::{
-    Commit, Format, Job, JournalError, State, Status, Target, Work, unsettled,
+    Commit, Format, Job, JobState, JournalError, Status, Target, Work, unsettled,
 };
 use aklight_common::limits::LINE_BYTES_MAX;
 use anyhow::{Result, anyhow, ensure};
@@ -79,7 +79,7 @@ impl Runner {
     /// Runs the job until it ends, and stores its final status. An error means that the status could not be stored.
     pub async fn run(&self) -> Result<()> {
         let mut failures = 0;
-        while self.status().state == State::Running {
+        while self.status().state == JobState::Running {
             let runs = self.status().runs;
             // A panic is turned into an error. Otherwise the client would wait for the job for ever.
             let worked = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
@@ -91,9 +91,9 @@ impl Runner {
                 && (failures < FAILURES_MAX || self.job.every_ms.is_some());
             self.change(|status| {
                 status.state = match &error {
-                    None => State::Done,
-                    Some(_) if is_repeated => State::Running,
-                    Some(_) => State::Failed,
+                    None => JobState::Done,
+                    Some(_) if is_repeated => JobState::Running,
+                    Some(_) => JobState::Failed,
                 };
                 status.retries += u64::from(is_repeated);
                 status.is_retrying &= is_repeated;

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::jobs::{Action, Job, ORDERS, Order, Position, STATUS, State, Status};
+use aklight_common::jobs::{Action, Job, JobState, ORDERS, Order, Position, STATUS, Status};
 use anyhow::Result;
 use datafusion::common::runtime::SpawnedTask;
 
@@ -29,13 +29,13 @@ pub fn apply(known: Option<Status>, offset: u64, action: Action, job: Job) -> Op
     }
     let known =
         known.filter(|known| known.job.id == job.id).map(|it| Status { order: offset, ..it });
-    let running = |known| Status { state: State::Running, error: None, ..known };
+    let running = |known| Status { state: JobState::Running, error: None, ..known };
     match (action, known) {
         (Action::Run, None) => Some(Status::new(job, offset)),
         (Action::Run, Some(known)) => Some(Status { job, ..running(known) }),
         (Action::Retry, Some(known)) => Some(Status { is_retrying: true, ..running(known) }),
-        (Action::Stop, Some(known)) if known.state == State::Running => {
-            Some(Status { state: State::Stopped, ..known })
+        (Action::Stop, Some(known)) if known.state == JobState::Running => {
+            Some(Status { state: JobState::Stopped, ..known })
         }
         _ => None,
     }
@@ -68,7 +68,7 @@ pub async fn serve(
     let mut running = Running { engine, activity, jobs: HashMap::new() };
     let wait = if had_workers { WORKERS_WAIT } else { Duration::ZERO };
     for (status, is_changed) in known.into_values() {
-        if is_changed || status.state == State::Running {
+        if is_changed || status.state == JobState::Running {
             running.start(status, wait);
         }
     }
@@ -110,7 +110,7 @@ impl Running<'_> {
         let task = SpawnedTask::spawn(async move {
             let (_busy, status) = (busy, own.status());
             // A continuous job does not wait, because its answers must stay fresh.
-            let is_once = status.job.every_ms.is_none() && status.state == State::Running;
+            let is_once = status.job.every_ms.is_none() && status.state == JobState::Running;
             let _turn = if is_once { activity.turn(workers_wait).await } else { None };
             if let Err(error) = own.run().await {
                 tracing::error!(job = status.job.id, %error, "cannot write the status of a job");
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn an_order_counts_once_and_only_for_its_job() {
-        let done = Status { state: State::Done, runs: 1, ..Status::new(job("a"), 10) };
+        let done = Status { state: JobState::Done, runs: 1, ..Status::new(job("a"), 10) };
         let after = |offset, action, id| apply(Some(done.clone()), offset, action, job(id));
         assert_eq!(after(10, Action::Run, "a"), None);
         assert_eq!(after(9, Action::Run, "b"), None);
@@ -142,8 +142,11 @@ mod tests {
         assert_eq!(after(11, Action::Retry, "b"), None);
         assert_eq!(after(11, Action::Run, "b"), Some(Status::new(job("b"), 11)));
         let retried = after(11, Action::Retry, "a").expect("it counts");
-        assert_eq!((retried.state, retried.is_retrying, retried.runs), (State::Running, true, 1));
+        assert_eq!(
+            (retried.state, retried.is_retrying, retried.runs),
+            (JobState::Running, true, 1)
+        );
         let stopped = apply(Some(retried), 12, Action::Stop, job("a")).expect("it counts");
-        assert_eq!((stopped.state, stopped.order), (State::Stopped, 12));
+        assert_eq!((stopped.state, stopped.order), (JobState::Stopped, 12));
     }
 }

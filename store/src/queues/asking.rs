@@ -9,7 +9,7 @@ use aklight_queue::Offers;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::request::{Answer, Request, decode_answer};
+use super::request::{QueueAnswer, Request, decode_answer};
 use super::serving::serve;
 use crate::error::StoreError;
 use crate::partition::{PRODUCE_WAIT, Partition};
@@ -30,7 +30,7 @@ pub async fn ask(
     partition: &Partition,
     mut request: Request,
     far_waits: Option<&Semaphore>,
-) -> Result<Answer, StoreError> {
+) -> Result<QueueAnswer, StoreError> {
     let until = Instant::now() + request.wait();
     let mut roles = partition.group().roles();
     let mut error = StoreError::Unavailable(
@@ -94,7 +94,7 @@ async fn ask_far(
     request: &mut Request,
     until: Instant,
     far_waits: Option<&Semaphore>,
-) -> Option<Result<Answer, StoreError>> {
+) -> Option<Result<QueueAnswer, StoreError>> {
     let permit = match far_waits {
         Some(far_waits) => wait_here(partition, request, until, far_waits).await,
         None => None,

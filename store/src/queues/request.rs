@@ -31,7 +31,7 @@ pub enum Request {
 
 /// The answer of the leader. Only one of the two fields is filled, depending on the request.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Answer {
+pub struct QueueAnswer {
     pub written: Written,
     pub tasks: Tasks,
 }
@@ -56,7 +56,7 @@ impl Request {
     }
 }
 
-pub(super) fn encode_answer(answer: Result<Answer, StoreError>) -> Bytes {
+pub(super) fn encode_answer(answer: Result<QueueAnswer, StoreError>) -> Bytes {
     let answer = answer.map_err(|error| match error {
         StoreError::Busy(text) => Refusal::Busy(text),
         StoreError::Unavailable(text) => Refusal::Unavailable(text),
@@ -72,10 +72,10 @@ pub(super) fn encode_answer(answer: Result<Answer, StoreError>) -> Bytes {
     seal(out)
 }
 
-pub(super) fn decode_answer(message: Bytes) -> Result<Answer, StoreError> {
-    let decode = || -> io::Result<Result<Answer, Refusal>> {
+pub(super) fn decode_answer(message: Bytes) -> Result<QueueAnswer, StoreError> {
+    let decode = || -> io::Result<Result<QueueAnswer, Refusal>> {
         let mut message = open(message)?;
-        let mut answer: Result<Answer, _> = serde_json::from_slice(&get_bytes(&mut message)?)?;
+        let mut answer: Result<QueueAnswer, _> = serde_json::from_slice(&get_bytes(&mut message)?)?;
         if let Ok(answer) = &mut answer {
             answer.tasks.body = get_body(&mut message)?;
         }

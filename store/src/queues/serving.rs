@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::reading::read;
-use super::request::{Answer, Request, encode_answer};
+use super::request::{QueueAnswer, Request, encode_answer};
 use super::tasks::Tasks;
 use crate::error::StoreError;
 use crate::partition::desk::{Grant, Waiter, Wanted, Work, Written};
@@ -36,17 +36,20 @@ pub async fn serve_peer(partition: &Partition, request: &[u8]) -> Result<Bytes, 
 }
 
 /// Answers a request, if this broker leads the partition until the answer is ready.
-pub(super) async fn serve(partition: &Partition, request: Request) -> Result<Answer, StoreError> {
+pub(super) async fn serve(
+    partition: &Partition,
+    request: Request,
+) -> Result<QueueAnswer, StoreError> {
     let mut roles = partition.group().roles();
     let role @ Role::Leads(_) = *roles.borrow_and_update() else {
         return Err(StoreError::Unavailable("the leader of the partition changed".to_owned()));
     };
-    let written = |written| Answer { written, ..Answer::default() };
+    let written = |written| QueueAnswer { written, ..QueueAnswer::default() };
     let answer = async {
         match request {
             Request::Receive { queue, wanted, by } => {
                 let tasks = receive(partition, queue, wanted, by).await?;
-                Ok(Answer { tasks, ..Answer::default() })
+                Ok(QueueAnswer { tasks, ..QueueAnswer::default() })
             }
             Request::Write { queue, fact } => {
                 write(partition, queue, Work::Fact(fact)).await.map(written)

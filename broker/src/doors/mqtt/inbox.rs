@@ -32,11 +32,11 @@ pub(super) struct Inbox {
     aliases: HashMap<u32, String>,
     writer: Option<Box<Writer>>,
     records: u64,
-    answers: Vec<Answer>,
+    answers: Vec<PendingAck>,
 }
 
 /// An acknowledgement that is sent when the messages are stored.
-struct Answer {
+struct PendingAck {
     kind: u8,
     id: u16,
     /// The partition that must have stored the message, or why it is refused.
@@ -88,7 +88,7 @@ impl Inbox {
             _ => {}
         }
         if message.qos > 0 {
-            self.answers.push(Answer {
+            self.answers.push(PendingAck {
                 kind: if message.qos == 1 { PUBACK } else { PUBREC },
                 id,
                 result,
@@ -154,7 +154,7 @@ impl Inbox {
         session.must_save |= is_known;
         let unknown =
             || Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "the message was released before");
-        self.answers.push(Answer {
+        self.answers.push(PendingAck {
             kind: PUBCOMP,
             id,
             result: is_known.then_some(None).ok_or_else(unknown),
@@ -179,7 +179,7 @@ impl Inbox {
                 failed.extend(ticket.settled().await.err().map(|error| (partition, error)));
             }
         }
-        for Answer { kind, id, result } in answers {
+        for PendingAck { kind, id, result } in answers {
             if matches!(&result, Ok(Some(partition)) if failed.contains_key(partition)) {
                 break;
             }

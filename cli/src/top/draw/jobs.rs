@@ -2,7 +2,7 @@
 //!
 //! Errors and the hint for dead letters have lines of their own below the table, because a row has no room for them.
 
-use aklight_common::jobs::{Stage, State, Status, Worker, check_name};
+use aklight_common::jobs::{JobState, Stage, Status, Worker, check_name};
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -93,10 +93,10 @@ fn job(
     theme: Theme,
 ) -> Vec<Span<'static>> {
     let (state, tone) = match (status.state, server) {
-        (State::Running, Server::Absent) => ("no server", Tone::Warn),
-        (state @ (State::Running | State::Done), _) => (state.as_str(), Tone::Good),
-        (state @ State::Failed, _) => (state.as_str(), Tone::Bad),
-        (state @ State::Stopped, _) => (state.as_str(), Tone::Quiet),
+        (JobState::Running, Server::Absent) => ("no server", Tone::Warn),
+        (state @ (JobState::Running | JobState::Done), _) => (state.as_str(), Tone::Good),
+        (state @ JobState::Failed, _) => (state.as_str(), Tone::Bad),
+        (state @ JobState::Stopped, _) => (state.as_str(), Tone::Quiet),
     };
     // The sum saturates, because the numbers come from a record and may be arbitrarily large.
     let sum = |of: fn(&Stage) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
@@ -115,7 +115,7 @@ fn job(
 
 /// Returns the job's error, and the command that lists its dead letters.
 fn troubles(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)> + use<> {
-    let tone = if status.state == State::Failed { Tone::Bad } else { Tone::Warn };
+    let tone = if status.state == JobState::Failed { Tone::Bad } else { Tone::Warn };
     let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
     // Only a valid name is safe to copy into a shell.
     let name = check_name(name).unwrap_or_default();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_auth::Rights;
-use aklight_common::jobs::{Lease, SERVER, STATUS, Stage, State, Status};
+use aklight_common::jobs::{JobState, Lease, SERVER, STATUS, Stage, Status};
 use aklight_common::record::Record;
 use aklight_store::{Access, StoreError};
 
@@ -79,7 +79,7 @@ fn put_job(all: &mut Exposition, record: &Record<'_>) {
     // The name comes from the topic, so that no payload can repeat the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
     let labels = Labels::default().with("job_name", name);
-    for state in State::ALL {
+    for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
         all.put(STATE, &labels.clone().with("state", state.as_str()), Some(value));
     }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use aklight_promql::{Answer, Error, Labels, Line, Steps};
+use aklight_promql::{Error, Labels, Line, QueryResult, Steps};
 use aklight_store::Access;
 use axum::Json;
 use serde_json::{Value, json};
@@ -39,14 +39,16 @@ fn at_one_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(),
     let mut log = Log::new(store);
     let only = |line: &Line| line.values[0].unwrap_or(f64::NAN);
     match fields.query()?.at(ms, &mut log)? {
-        Answer::Scalar(line) => result(out, "scalar", |out| point(out, ms, only(&line))),
-        Answer::Text(text) => result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text))),
-        Answer::Vector(lines) => result(out, "vector", |out| {
+        QueryResult::Scalar(line) => result(out, "scalar", |out| point(out, ms, only(&line))),
+        QueryResult::Text(text) => {
+            result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text)))
+        }
+        QueryResult::Vector(lines) => result(out, "vector", |out| {
             list(out, &lines, |out, it| {
                 labelled(out, &it.labels, "value", |out| point(out, ms, only(it)))
             });
         }),
-        Answer::Range(series) => {
+        QueryResult::Range(series) => {
             matrix(
                 out,
                 series.iter().map(|it| (&it.labels, it.samples.iter().map(|it| (it.ms, it.value)))),

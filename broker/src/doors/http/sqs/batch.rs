@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::call::{Answer, reply};
+use super::call::{SqsResult, reply};
 use super::fault::{Code, Fault};
 use super::names;
 
@@ -110,7 +110,7 @@ impl<'a, T: Serialize> Results<'a, T> {
         self.failed.push(Failed { id, sender_fault: true, code, message });
     }
 
-    pub(super) fn reply(&self) -> Answer {
+    pub(super) fn reply(&self) -> SqsResult {
         reply(self)
     }
 }

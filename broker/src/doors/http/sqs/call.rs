@@ -17,7 +17,7 @@ use crate::doors::unread::Unread;
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// The JSON that an action returns, or its error.
-pub(super) type Answer = Result<Bytes, Fault>;
+pub(super) type SqsResult = Result<Bytes, Fault>;
 
 /// A request that was admitted.
 pub(super) struct Call<'a> {
@@ -95,13 +95,13 @@ impl<'a> Call<'a> {
 }
 
 /// Returns an answer with this content.
-pub(super) fn reply(content: &impl Serialize) -> Answer {
+pub(super) fn reply(content: &impl Serialize) -> SqsResult {
     serde_json::to_vec(content)
         .map(Bytes::from)
         .map_err(|error| Fault::new(Code::InternalFailure, error.to_string()))
 }
 
 /// Returns the answer of an action that has no result.
-pub(super) fn nothing() -> Answer {
+pub(super) fn nothing() -> SqsResult {
     Ok(Bytes::from_static(b"{}"))
 }

@@ -11,7 +11,7 @@ use aklight_store::Queue;
 use serde::{Deserialize, Serialize};
 
 use super::batch::{Batch, Results};
-use super::call::{Answer, Call, nothing};
+use super::call::{Call, SqsResult, nothing};
 use super::fault::{Code, Fault, within};
 use super::names;
 use super::settings::HOLD_SECONDS;
@@ -60,14 +60,14 @@ impl Entry<'_> {
 }
 
 /// `DeleteMessage`
-pub(super) async fn delete(call: &Call<'_>) -> Answer {
+pub(super) async fn delete(call: &Call<'_>) -> SqsResult {
     let entry: Entry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
     if queue.done(&[receipt]).await? == [true] { nothing() } else { Err(not_deleted()) }
 }
 
 /// `DeleteMessageBatch`
-pub(super) async fn delete_batch(call: &Call<'_>) -> Answer {
+pub(super) async fn delete_batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Entry<'_>> = call.read()?;
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing(&batch.queue_url).await?;
@@ -79,7 +79,7 @@ pub(super) async fn delete_batch(call: &Call<'_>) -> Answer {
 }
 
 /// `ChangeMessageVisibility`
-pub(super) async fn hold(call: &Call<'_>) -> Answer {
+pub(super) async fn hold(call: &Call<'_>) -> SqsResult {
     let entry: Entry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
     let held = queue.hold_any_attempt(&[receipt], entry.hold_ms()?).await?;
@@ -87,7 +87,7 @@ pub(super) async fn hold(call: &Call<'_>) -> Answer {
 }
 
 /// `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
-pub(super) async fn hold_batch(call: &Call<'_>) -> Answer {
+pub(super) async fn hold_batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Entry<'_>> = call.read()?;
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing(&batch.queue_url).await?;

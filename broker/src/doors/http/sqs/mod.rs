@@ -130,7 +130,7 @@ pub(super) fn refusal(headers: &HeaderMap, problem: Problem) -> Response {
     }
 }
 
-async fn act(sqs: &Sqs, target: &str, call: &Call<'_>) -> call::Answer {
+async fn act(sqs: &Sqs, target: &str, call: &Call<'_>) -> call::SqsResult {
     let action = target.strip_prefix("AmazonSQS.").unwrap_or_default();
     if call.body.len() > PARAMETERS_BYTES_MAX && !action.starts_with("SendMessage") {
         return Err(Fault::invalid(format!(
@@ -150,7 +150,7 @@ async fn act(sqs: &Sqs, target: &str, call: &Call<'_>) -> call::Answer {
     }
 }
 
-async fn manage(sqs: &Sqs, action: &str, call: &Call<'_>) -> call::Answer {
+async fn manage(sqs: &Sqs, action: &str, call: &Call<'_>) -> call::SqsResult {
     match action {
         "CreateQueue" => queues::create(call).await,
         "DeleteQueue" => queues::delete(call, &sqs.purges).await,

@@ -8,7 +8,7 @@ use aklight_store::StoreError;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::call::{Answer, Call, reply};
+use super::call::{Call, SqsResult, reply};
 use super::fault::{Code, Fault};
 use super::names;
 
@@ -36,7 +36,7 @@ impl Task {
 }
 
 /// `StartMessageMoveTask`
-pub(super) async fn start(call: &Call<'_>) -> Answer {
+pub(super) async fn start(call: &Call<'_>) -> SqsResult {
     let Request { source_arn, destination_arn } = call.read()?;
     let source = call.access.queue(find(call, "SourceArn", &source_arn).await?.name);
     let to = match destination_arn.filter(|arn| !arn.is_empty()) {
@@ -62,7 +62,7 @@ pub(super) async fn start(call: &Call<'_>) -> Answer {
 }
 
 /// `ListMessageMoveTasks`
-pub(super) async fn list(call: &Call<'_>) -> Answer {
+pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let source = find(call, "SourceArn", &call.read::<Request>()?.source_arn).await?;
     let task = source.settings.labels.get(LABEL).and_then(|json| serde_json::from_str(json).ok());
     let results = task.map(|task: Task| {

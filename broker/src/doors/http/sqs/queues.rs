@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Answer, Call, OfQueue, nothing, reply};
+use super::call::{Call, OfQueue, SqsResult, nothing, reply};
 use super::fault::{Code, Fault, within};
 use super::settings::{self, Pairs};
 use super::{names, tags};
@@ -45,7 +45,7 @@ struct Create {
 }
 
 /// `CreateQueue`. For a queue that exists, it succeeds if the queue has the attributes that the request names.
-pub(super) async fn create(call: &Call<'_>) -> Answer {
+pub(super) async fn create(call: &Call<'_>) -> SqsResult {
     let Create { queue_name, attributes, tags } = call.read()?;
     let queue = call.access.queue(names::for_new_queue(&queue_name)?);
     let name = queue.name();
@@ -94,7 +94,7 @@ struct Change {
 }
 
 /// `SetQueueAttributes`
-pub(super) async fn change(call: &Call<'_>) -> Answer {
+pub(super) async fn change(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, attributes } = call.read()?;
     let (queue, _) = call.existing(&queue_url).await?;
     checked(call, queue.name(), &attributes).await?;
@@ -115,7 +115,7 @@ struct Describe {
 }
 
 /// `GetQueueAttributes`
-pub(super) async fn describe(call: &Call<'_>) -> Answer {
+pub(super) async fn describe(call: &Call<'_>) -> SqsResult {
     let Describe { queue_url, attribute_names: wanted } = call.read()?;
     let mut all = settings::describe(&call.view(&queue_url).await?, |name| call.arn(name));
     let is_known =
@@ -136,7 +136,7 @@ struct Find {
 }
 
 /// `GetQueueUrl`
-pub(super) async fn find(call: &Call<'_>) -> Answer {
+pub(super) async fn find(call: &Call<'_>) -> SqsResult {
     let Find { name, owner } = call.read()?;
     if owner.is_some_and(|owner| owner != names::ACCOUNT) {
         return Err(Fault::permissions());
@@ -145,7 +145,7 @@ pub(super) async fn find(call: &Call<'_>) -> Answer {
 }
 
 /// `DeleteQueue`
-pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> Answer {
+pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> SqsResult {
     let queue = call.queue(&call.read::<OfQueue>()?.queue_url)?;
     queue.delete().await?;
     purges.0.lock().remove(queue.name());
@@ -153,7 +153,7 @@ pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> Answer {
 }
 
 /// `PurgeQueue`
-pub(super) async fn purge(call: &Call<'_>, purges: &Purges) -> Answer {
+pub(super) async fn purge(call: &Call<'_>, purges: &Purges) -> SqsResult {
     let (queue, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
     let (name, now_us) = (queue.name(), call.access.now_us());
     if purges.is_recent(name, now_us) {
@@ -179,14 +179,14 @@ struct List {
 }
 
 /// `ListQueues`
-pub(super) async fn list(call: &Call<'_>) -> Answer {
+pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let (urls, next) = page(call, |_| true).await?;
     // Amazon SQS leaves an empty list out.
     if urls.is_empty() { nothing() } else { reply_with_token(json!({"QueueUrls": urls}), next) }
 }
 
 /// `ListDeadLetterSourceQueues`
-pub(super) async fn list_sources(call: &Call<'_>) -> Answer {
+pub(super) async fn list_sources(call: &Call<'_>) -> SqsResult {
     let (dead, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
     let is_source =
         |view: &QueueView| view.settings.dead_of(&view.name).as_ref() == Some(dead.name());
@@ -211,7 +211,7 @@ async fn page(
     Ok((page.iter().map(|view| call.url(&view.name)).collect(), last.map(|view| view.name.clone())))
 }
 
-fn reply_with_token(mut answer: Value, next: Option<QueueName>) -> Answer {
+fn reply_with_token(mut answer: Value, next: Option<QueueName>) -> SqsResult {
     if let Some(next) = next {
         answer["NextToken"] = next.as_str().into();
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, Attributes, Checksum, TRACE_NAME};
 use super::batch::ENTRIES_MAX;
-use super::call::{Answer, Call, nothing, reply};
+use super::call::{Call, SqsResult, nothing, reply};
 use super::fault::{Fault, within};
 use super::names::{self, Handle, MessageId};
 use super::settings::{self, HOLD_SECONDS, WAIT_SECONDS};
@@ -61,7 +61,7 @@ struct Message<'a> {
     message_attributes: Attributes<'a>,
 }
 
-pub(super) async fn answer(call: &Call<'_>) -> Answer {
+pub(super) async fn answer(call: &Call<'_>) -> SqsResult {
     let mut request: Receive<'_> = call.read()?;
     request.attribute_names.append(&mut request.message_system_attribute_names);
     if request.attribute_names.len() + request.message_attribute_names.len() > NAMES_MAX {

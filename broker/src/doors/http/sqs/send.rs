@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, Attributes, Checksum, Given, TRACE_NAME};
 use super::batch::{Batch, Results};
-use super::call::{Answer, Call, reply};
+use super::call::{Call, SqsResult, reply};
 use super::fault::{Code, Fault, within};
 use super::names::{self, MessageId};
 use super::settings::{self, DELAY_SECONDS, MESSAGE_BYTES_MAX};
@@ -74,7 +74,7 @@ struct Sent<'a> {
 }
 
 /// `SendMessage`
-pub(super) async fn one(call: &Call<'_>) -> Answer {
+pub(super) async fn one(call: &Call<'_>) -> SqsResult {
     let draft: Draft<'_> = call.read()?;
     if draft.queue_url.is_empty() {
         return Err(Fault::missing("QueueUrl"));
@@ -86,7 +86,7 @@ pub(super) async fn one(call: &Call<'_>) -> Answer {
 }
 
 /// `SendMessageBatch`
-pub(super) async fn batch(call: &Call<'_>) -> Answer {
+pub(super) async fn batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Draft<'_>> = call.read()?;
     batch.check("SendMessageBatch", |draft| &draft.id)?;
     let (queue, settings) = call.writable(&batch.queue_url).await?;

@@ -5,7 +5,7 @@ use aklight_store::StoreError;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::call::{Answer, Call, OfQueue, nothing, reply};
+use super::call::{Call, OfQueue, SqsResult, nothing, reply};
 use super::fault::Fault;
 use super::settings::Pairs;
 
@@ -27,7 +27,7 @@ struct Change {
 }
 
 /// `TagQueue`
-pub(super) async fn add(call: &Call<'_>) -> Answer {
+pub(super) async fn add(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, tags, .. } = call.read()?;
     let queue = call.queue(&queue_url)?;
     if tags.is_empty() {
@@ -38,7 +38,7 @@ pub(super) async fn add(call: &Call<'_>) -> Answer {
 }
 
 /// `UntagQueue`
-pub(super) async fn remove(call: &Call<'_>) -> Answer {
+pub(super) async fn remove(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, tag_keys, .. } = call.read()?;
     let queue = call.queue(&queue_url)?;
     if tag_keys.is_empty() {
@@ -55,7 +55,7 @@ pub(super) async fn remove(call: &Call<'_>) -> Answer {
 }
 
 /// `ListQueueTags`
-pub(super) async fn list(call: &Call<'_>) -> Answer {
+pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let view = call.view(&call.read::<OfQueue>()?.queue_url).await?;
     let tags: Pairs = of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();
     if tags.is_empty() { nothing() } else { reply(&json!({ "Tags": tags })) }
