@@ -53,10 +53,6 @@ const PRODUCER_PATIENCE: u64 = 3;
 /// for TLS, and as much for its first message.
 const LOBBY_MAX: usize = 256;
 
-/// How long a connection may take to log in when the lobby is full. A login with TLS takes less, even between two
-/// continents. Within this time, a connection is replaced only if its address has more than its share of the lobby.
-const LOBBY_TIME: Duration = Duration::from_secs(1);
-
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
 pub struct Places {
     max: AtomicUsize,
@@ -113,10 +109,10 @@ impl Places {
     }
 
     /// Creates the lobby of a port of a closed broker: the few places that connections hold until they have logged in.
-    /// It bounds the memory that strangers can take.
+    /// It bounds the memory that strangers can take. `login` is the time that a connection gets if the lobby is full.
     #[must_use]
-    pub fn lobby(clock: SharedClock) -> Arc<Self> {
-        Self::new(LOBBY_MAX, LOBBY_TIME, clock)
+    pub fn lobby(login: Duration, clock: SharedClock) -> Arc<Self> {
+        Self::new(LOBBY_MAX, login, clock)
     }
 
     /// Returns the number of places.

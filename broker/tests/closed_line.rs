@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use aklight_auth::{ACCESS_SECONDS, ROOT, Secrets};
+use aklight_auth::{ROOT, Secrets};
 use aklight_common::wire::Command;
 use serde_json::{Value, json};
 use support::cluster::Cluster;

@@ -75,7 +75,7 @@ impl Runs {
         before.into_iter().chain(self.by_id.range(ids)).map(|(id, run)| (*id, run))
     }
 
-    /// Returns the runs of a group, oldest first.
+    /// Returns the runs (consecutive messages in the same state) of a message group, oldest first.
     pub fn of_group(&self, group: u64) -> impl Iterator<Item = (u64, &Run)> {
         self.groups.range((group, 0)..=(group, u64::MAX)).map(|(_, id)| (*id, &self.by_id[id]))
     }

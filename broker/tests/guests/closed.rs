@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use aklight_auth::{ROOT, SECRET_FILE, Secrets};
 use aklight_broker::doors::kafka::request::OFFERED;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 
 use crate::Site;
@@ -83,7 +84,7 @@ fn no_request_of_kafka_is_answered_without_a_login() {
         let empty = request(*key, *version, |out| (0..8).fold(out, |out, _| out.i64(0)));
         socket.write_all(&empty).expect("sent");
         socket.read_to_end(&mut answer).expect("closed");
-        assert_eq!(answer, [], "request {key}");
+        assert!(answer.is_empty(), "request {key}");
     }
     let count = requests.count();
     wait_for("each is recorded", || {
@@ -117,6 +118,9 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
 
 #[test]
 fn only_connections_that_have_not_logged_in_are_limited_by_the_lobby() {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
+    assert!(hard >= 2000, "this test needs 2,000 file handles, the system allows {hard}");
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let site = Site::start(&["--closed"]);
     let root = site.root();
     let hello = Hello { key: Some(&root), ..Hello::default() };

@@ -68,7 +68,7 @@ impl Input {
         }
     }
 
-    /// Lifts the limits for clients that have not logged in: leaves the lobby, and accepts frames up to `bytes_max`.
+    /// Called when the client has logged in. Frees its slot among the pending logins, and allows frames up to `bytes_max`.
     pub fn admit(&mut self, bytes_max: usize) {
         (self.bytes_max, self.in_lobby) = (bytes_max, None);
     }

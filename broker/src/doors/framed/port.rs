@@ -26,6 +26,10 @@ use crate::tls::Acceptor;
 /// How long a connection that has not logged in is safe from being replaced when the connection limit is reached.
 const QUIET: Duration = Duration::from_secs(1);
 
+/// How long a connection may take to log in when the lobby is full. Kafka with TLS needs five round trips, and MQTT
+/// devices may be on a mobile network.
+const LOBBY_TIME: Duration = Duration::from_secs(5);
+
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -79,7 +83,7 @@ impl Port {
         }
         let serving = Arc::new(Serving { store, acceptor, protocol, warned: None.into() });
         let (store, connections) = (&serving.store, TaskTracker::new());
-        let lobby = (!store.gate().is_open()).then(|| Places::lobby(clock.clone()));
+        let lobby = (!store.gate().is_open()).then(|| Places::lobby(LOBBY_TIME, clock.clone()));
         let places = Places::new(connections_max, QUIET, clock);
         let accept = || select_all(listeners.iter().map(|listener| Box::pin(listener.accept())));
         while let Some((accepted, nth, _)) = store.stopping().run_until_cancelled(accept()).await {
@@ -94,6 +98,7 @@ impl Port {
             let in_lobby = lobby.as_ref().map(|lobby| lobby.take(peer.ip()));
             if let Some(None) = in_lobby {
                 store.stats().connections_refused.inc();
+                serving.warn(format_args!("{peer} is refused: too many clients are logging in"));
                 continue;
             }
             let in_lobby = in_lobby.flatten().inspect(|place| place.serve(false));

@@ -69,6 +69,9 @@ const UNPROVEN_BODIES_MAX: usize = 8;
 /// The time that a client gets to send a long body before its slot may be given to another client.
 const LONG_BODY_MIN: Duration = Duration::from_secs(5);
 
+/// The same time for the few unproven bodies. It is longer, so that clients on a slow link do not replace each other.
+const UNPROVEN_BODY_MIN: Duration = Duration::from_secs(60);
+
 /// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
 pub(super) const HEAD_BYTES_MAX: usize = 8192;
 
@@ -210,7 +213,7 @@ impl Turns {
             kinds: TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())),
             messaging: Places::new(MESSAGING_MIN, Duration::ZERO, clock.clone()),
             long_bodies: Places::new(LONG_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
-            unproven_bodies: Places::new(UNPROVEN_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
+            unproven_bodies: Places::new(UNPROVEN_BODIES_MAX, UNPROVEN_BODY_MIN, clock.clone()),
         }
     }
 

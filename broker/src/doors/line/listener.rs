@@ -47,6 +47,10 @@ const LINGER: Duration = Duration::from_secs(1);
 /// at once. Any others are closed as soon as the message is sent.
 const REFUSALS_MAX: usize = 64;
 
+/// How long a connection may take to log in when the lobby is full. A login with TLS takes less, even between two
+/// continents. Within this time, a connection is replaced only if its address has more than its share of the lobby.
+const LOBBY_TIME: Duration = Duration::from_secs(1);
+
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -95,7 +99,7 @@ pub async fn serve(
     let store = &door.store;
     let fault = store.fault();
     let places = Places::new(connections_max, QUIET, clock.clone());
-    let lobby = (!store.gate().is_open()).then(|| Places::lobby(clock.clone()));
+    let lobby = (!store.gate().is_open()).then(|| Places::lobby(LOBBY_TIME, clock.clone()));
     let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
     let connections = TaskTracker::new();
     while let Some(accepted) = store.stopping().run_until_cancelled(listener.accept()).await {
