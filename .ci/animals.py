@@ -11,9 +11,10 @@ import os
 import re
 import sys
 import tempfile
+import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "browser"))
-from deployment import HOST, run, until
+from deployment import HOST, ROOT, run, until
 from pages import LIVE, NAMES, ROWS, expect, rows, shows
 from terminal import Terminal
 
@@ -333,6 +334,44 @@ def the_consumer_rings_for_whom_it_must_and_for_nobody_else(zoo):
         assert not rung(animal), rung(animal)
     assert zoo.name("private") not in zoo.d.logs("consumer1")
     return f"{len(ALERTS)} alerts; none for {', '.join(QUIET)}"
+
+
+# ---- PromQL -------------------------------------------------------------------------------
+
+
+def series(zoo, query):
+    """Returns the labels and the value of each series that a query finds now."""
+    _, answer = zoo.d.broker.get("/api/v1/query?" + urllib.parse.urlencode({"query": query}))
+    return [(it["metric"], float(it["value"][1])) for it in answer["data"]["result"]] if answer else []
+
+
+def each_query_of_the_dashboard_has_values(zoo):
+    board = json.loads((ROOT / "docs/grafana/aklight.json").read_text())
+    queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
+    for query in queries:
+        if "container_fs_" in query and not zoo.counts_disks():
+            continue
+        for variable, value in (("$host", PRODUCER), ("$container", ".*"), ("$__rate_interval", "1m")):
+            query = query.replace(variable, value)
+        # Without its default, a query over a wrong name finds nothing.
+        query = query.removesuffix(" or vector(0)")
+        until(query, SEEN_SECONDS_MAX, lambda: series(zoo, query))
+    ((_, memory),) = series(zoo, f'container_memory_working_set_bytes{{name="{zoo.name("limited")}"}}')
+    assert 80 * MIB < memory < 100 * MIB, memory
+    return f"{len(queries)} queries"
+
+
+def a_container_with_a_label_is_scraped(zoo):
+    link = f"{zoo.project}_default", zoo.d.container("producer1")
+    run("docker", "network", "connect", *link)
+    try:
+        ((labels, value),) = until("the exporter is scraped", 2 * SEEN_SECONDS_MAX, lambda: series(zoo, "animals_fed"))
+    finally:
+        run("docker", "network", "disconnect", *link)
+    assert (labels["job"], value) == ("exporter", 13), (labels, value)
+
+
+PROMQL = [each_query_of_the_dashboard_has_values, a_container_with_a_label_is_scraped]
 
 
 # ---- top ----------------------------------------------------------------------------------

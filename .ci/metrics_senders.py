@@ -79,12 +79,14 @@ def write_request(series):
 
 
 class Prometheus:
-    """It scrapes each job's port once a second, or itself if the port is None, and sends everything to `remote`."""
+    """It scrapes once a second, and sends everything to `remote`.
+
+    A job is a name, a port, and optionally further settings. With the port None, Prometheus scrapes itself."""
 
     def __init__(self, site, name, jobs, remote=None):
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
-        scrape = lambda job, at: {"job_name": job, "honor_labels": True, "static_configs": [{"targets": [f"127.0.0.1:{at or port}"]}]}
+        scrape = lambda job, at, more={}: {"job_name": job, "honor_labels": True, "static_configs": [{"targets": [f"127.0.0.1:{at or port}"]}]} | more
         write = {"url": f"{remote}/api/v1/write", "queue_config": {"batch_send_deadline": "200ms", "max_backoff": "500ms", "max_shards": 1}}
         config = {"global": {"scrape_interval": "1s"}, "scrape_configs": [scrape(*job) for job in jobs], "remote_write": [write] * bool(remote)}
         (site.folder / f"{name}.yml").write_text(json.dumps(config))

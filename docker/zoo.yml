@@ -76,6 +76,12 @@ services:
     volumes: ["/data"]
     command: sh -c 'while :; do dd if=/dev/zero of=/data/x bs=1M count=4 oflag=direct 2>/dev/null; sleep 1; done'
 
+  # A Prometheus exporter. A producer scrapes it if the two share a network.
+  exporter:
+    <<: *animal
+    command: perl -MIO::Socket::INET -e '$$s = IO::Socket::INET->new(LocalPort => 9100, Listen => 5, ReuseAddr => 1); while ($$c = $$s->accept) { sysread $$c, $$b, 65536; print $$c "HTTP/1.0 200 OK\r\n\r\nanimals_fed 13\n"; close $$c }'
+    labels: { aklight.scrape: "9100" }
+
   crashed:
     <<: *animal
     command: sh -c 'exit 3'
