@@ -24,7 +24,7 @@ pub(crate) const ANYBODY: &str = "anybody";
 /// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
 pub(crate) const ACCOUNTS_MAX: usize = 10_000;
 
-/// The maximum length of a name in bytes. It leaves room for a name as the prefix of a client id.
+/// The maximum length of a name in bytes. A name must be short enough to be the prefix of a client id.
 const NAME_BYTES_MAX: usize = 64;
 
 /// How an account logs in.
@@ -52,13 +52,13 @@ impl AccountKind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccountLimits {
-    /// HTTP requests and lines of the line protocol, in a second.
+    /// The maximum number of requests per second. Each HTTP request and each line of the line protocol counts as one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<NonZeroU32>,
-    /// Bytes that the account sends, in a second.
+    /// The maximum number of bytes that the account may send per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<NonZeroU32>,
-    /// Open connections.
+    /// The maximum number of open connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<NonZeroU32>,
 }
@@ -70,9 +70,9 @@ pub struct Account {
     pub name: String,
     /// Whether this is a user or a key.
     pub kind: AccountKind,
-    /// The roles and rights.
+    /// The roles and rights that were granted to the account.
     pub rights: Vec<Grant>,
-    /// The limits.
+    /// The account's limits on requests, bytes and connections.
     #[serde(default)]
     pub limits: AccountLimits,
     /// The account that created this account. `None` if the creator was a full administrator.
@@ -97,7 +97,7 @@ impl Account {
         Self { generation, revision, ..Self::first(name, kind) }
     }
 
-    /// Returns a key that exists from the first start. Its role has the same name.
+    /// Returns the built-in key `producer` or `consumer`. The key has the role of the same name.
     pub(crate) fn built_in(name: &str) -> Self {
         let rights = name.parse().into_iter().collect();
         Self { rights, ..Self::first(name.to_owned(), AccountKind::Key) }
@@ -147,12 +147,12 @@ impl PartialEq for Account {
 
 impl Eq for Account {}
 
-/// Returns a random number of 53 bits, which every reader of JSON keeps exactly.
+/// Returns a random number of 53 bits. JSON parsers that use floats would round a larger number.
 fn random_number() -> u64 {
     u64::from_be_bytes(random_bytes()) >> 11
 }
 
-/// Returns the form in which a name is stored and counted: without spaces around it, and in lower case.
+/// Normalizes an account name for storage and rate limits: trims spaces, and converts it to lower case.
 ///
 /// # Errors
 /// When the text is not a valid name. The error does not repeat the text, which may be a password in the wrong field.

@@ -1,7 +1,7 @@
 //! The entries of the audit log: who did what, from where, and whether it was allowed.
 //!
 //! Entries wait here in a bounded queue until the store writes them to [`AUDIT_TOPIC`]. An entry never contains a
-//! secret, or the name of an account that does not exist, because that may be a password in the wrong field.
+//! secret. Nor does it contain an unknown account name, which may be a password typed into the wrong field.
 //!
 //! Unknown clients must not be able to fill the disk, or to make retention delete other records. So the entries for
 //! refusals, and for the actions of accounts that are not administrators, are rate-limited. The next entry says how
@@ -29,8 +29,8 @@ const QUEUE_MAX: usize = 4096;
 /// The maximum length of an entry's texts in bytes. They may quote a client's topic or id.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// How many refusals are recorded in an hour: for one address or account, and for all strangers together. A broker that
-/// strangers attack all day writes about 25 MB.
+/// The maximum number of refusals recorded per hour. `REFUSALS_OF_ONE` applies to each address or account, and
+/// `REFUSALS_OF_ALL` to all unauthenticated clients together. An attack that lasts all day thus writes about 25 MB.
 const REFUSALS_OF_ONE: Quota = Quota::per_hour(NonZeroU32::new(1000).expect("not zero"));
 const REFUSALS_OF_ALL: Quota = Quota::per_hour(NonZeroU32::new(4000).expect("not zero"));
 
@@ -53,7 +53,7 @@ pub struct AuditEntry {
     /// Why it was not allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The number of entries that were left out before this one.
+    /// The number of entries that were dropped just before this one, because of a rate limit or a full queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_out: Option<u64>,
 }
@@ -64,7 +64,7 @@ struct Queue {
     left_out: u64,
 }
 
-/// Collects the entries of one broker.
+/// Queues one broker's audit log entries until the store writes them.
 pub(crate) struct Audit {
     clock: SharedClock,
     queue: Mutex<Queue>,
@@ -73,7 +73,7 @@ pub(crate) struct Audit {
     refusals_of_all: Rate,
     refusals_of_account: Rates<String>,
     actions_of_one: Rates<String>,
-    /// A program presents its key with every HTTP request. Its login is recorded once an hour for each address.
+    /// Limits login entries to one an hour per account and address, because a program sends its key with every request.
     logins: Rates<(String, IpAddr)>,
 }
 

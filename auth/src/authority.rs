@@ -80,7 +80,7 @@ impl Secrets {
 }
 
 fn authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
-    // About one of 2^32 numbers is too large for a key of P-256. The next label is tried then.
+    // About one derived number in 2^32 is too large to be a P-256 key. The next attempt then derives another number.
     let key = (0..u8::MAX).find_map(|attempt| {
         let der = [&KEY_HEAD[..], &secret.derive(&format!("authority {attempt}")), &KEY_TAIL];
         let der = PrivateKeyDer::Sec1(der.concat().into());

@@ -25,7 +25,7 @@ const CLOCK_EVERY: Duration = Duration::from_secs(1);
 pub struct Caller {
     pub(crate) known: Arc<Known>,
     pub(crate) address: IpAddr,
-    /// `None` for a client of an open broker.
+    /// The identity that the client has proven. `None` for an anonymous client of a broker that requires no login.
     pub(crate) identity: Option<Arc<Identity>>,
 }
 
@@ -165,7 +165,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Whether the account has a limit on requests or bytes. If not, [`Self::pace`] need not be called.
+    /// Whether the account has a rate limit on requests or bytes. If not, [`Self::pace`] need not be called.
     #[must_use]
     pub fn is_paced(&self) -> bool {
         self.identity.is_some() && self.meter().is_some()

@@ -14,7 +14,7 @@ pub enum Denial {
     /// The caller has reached a limit.
     #[error("{text}")]
     TooMany {
-        /// The limit, and what to do.
+        /// A message for the client that names the limit and says what to do.
         text: String,
         /// The time after which another attempt may succeed.
         wait: Duration,

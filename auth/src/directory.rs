@@ -15,7 +15,7 @@ use crate::account::{Account, CONSUMER_KEY, PRODUCER_KEY};
 /// The maximum number of sessions of one account. A further login ends the oldest.
 const SESSIONS_MAX: usize = 32;
 
-/// A login of a browser.
+/// The login session of a user in a browser.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// The id. It is not a secret: the browser's cookie is a signed token that names it.
@@ -38,19 +38,19 @@ pub enum DirectoryChange {
     Put {
         /// The new state of the account.
         account: Account,
-        /// The revision that the change was checked against, or `None` for a new account.
+        /// The revision that the stored account must still have, or the change is ignored. `None` for a new account.
         replaces: Option<u64>,
     },
     /// Deletes an account and its sessions.
     Delete {
         /// The name of the account.
         name: String,
-        /// The revision that the change was checked against.
+        /// The revision that the stored account must still have, or the deletion is ignored.
         replaces: u64,
     },
     /// Opens a session.
     LogIn {
-        /// The session.
+        /// The new session.
         session: Session,
         /// The id of the login link that this login uses up, and the end of its validity in Unix seconds.
         link: Option<(String, u64)>,
@@ -134,7 +134,7 @@ impl Directory {
         self.sessions.insert(session.id.clone(), session);
     }
 
-    /// Whether the state shows the effect of a change.
+    /// Whether `change` has taken effect, judged by the current accounts and sessions.
     #[must_use]
     pub fn has_applied(&self, change: &DirectoryChange) -> bool {
         match change {
@@ -220,7 +220,7 @@ mod tests {
         assert!(apply(&mut directory, &log_in("a", 1, Some("link")), 1));
         assert!(apply(&mut directory, &DirectoryChange::LogOut { id: "a".to_owned() }, 2));
         assert!(!apply(&mut directory, &log_in("b", 3, Some("link")), 3));
-        // The link has expired, so it is no longer in the list. A broker with a slow clock may still propose it.
+        // The expired link is removed from `used_links`. A broker with a slow clock may still propose a login with it.
         assert!(!apply(&mut directory, &log_in("c", 99, Some("link")), 100));
         assert!(directory.used_links.is_empty());
     }

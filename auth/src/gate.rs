@@ -1,8 +1,8 @@
 //! The gate: the one place where a credential is checked and a [`Caller`] is created.
 //!
-//! An open gate admits everybody with all rights. It looks at no credential but the key `root`, which is needed to see
-//! existing keys. A closed gate admits keys, signatures, access tokens and sessions. The address of a client decides
-//! nothing, because a proxy or a container engine replaces it.
+//! An open gate admits everybody with all rights. It ignores every credential except the key `root`, which a client
+//! needs in order to see existing keys. A closed gate admits keys, signatures, access tokens and sessions. The address
+//! of a client decides nothing, because a proxy or a container engine replaces it.
 //!
 //! Password attempts are rate-limited. Attempts with keys and tokens are not, because these cannot be guessed, and a
 //! limit would let one attacker lock out all programs behind the same proxy.
@@ -54,9 +54,9 @@ impl GateConfig {
 /// The credential that a client presents. This type has no `Debug`, so that a secret cannot reach a log by accident.
 #[derive(Clone, Copy)]
 pub enum Credential<'a> {
-    /// Nothing.
+    /// The client presents no credential.
     None,
-    /// The two parts of a key.
+    /// A key, which consists of an id and a secret.
     Key {
         /// The id.
         id: &'a str,
@@ -75,7 +75,7 @@ impl<'a> Credential<'a> {
     /// Returns the credential in a text that is either a key (`id.secret`) or an access token.
     #[must_use]
     pub fn of(text: &'a str) -> Self {
-        // A JWT begins with `{"` in base64. The id of a key has no capital letters.
+        // A JWT begins with `eyJ`, which is `{"` in base64. A key cannot, because its id has no capital letters.
         match text.rsplit_once('.') {
             Some((id, secret)) if !text.starts_with("eyJ") => Self::Key { id, secret },
             _ => Self::Token(text),
@@ -193,7 +193,7 @@ impl Gate {
         })
     }
 
-    /// Like [`Self::admit`], but does not record a refusal. It is for a try that may be repeated.
+    /// Like [`Self::admit`], but does not record a refusal. Use it if the broker may retry the check after a failure.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::admit`].

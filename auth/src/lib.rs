@@ -1,4 +1,4 @@
-//! Decides who a client is and what it may do. This crate knows no protocol and no log.
+//! Decides who a client is and what it may do. This crate is independent of network protocols and of storage.
 //!
 //! ```text
 //! cluster.secret ─▶ secret ─┬─▶ authority   certificates for TLS

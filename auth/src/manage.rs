@@ -22,15 +22,15 @@ use crate::known::Identity;
 use crate::rights::{Grant, Permission, Rights};
 use crate::token::{self, Claims, Purpose};
 
-/// The maximum number of roles and rights of an account. A topic is compared with each of them.
+/// The maximum number of roles and rights of an account. It is low because a check may compare a topic with each.
 const GRANTS_MAX: usize = 64;
 
 /// The fields of an account that are to be set. `None` leaves a field as it is.
 #[derive(Default)]
 pub struct AccountEdit {
-    /// All roles and rights.
+    /// The new roles and rights. They replace all existing ones.
     pub rights: Option<Vec<Grant>>,
-    /// All limits.
+    /// The new limits. They replace all existing ones.
     pub limits: Option<AccountLimits>,
     /// The password of a user. A new password ends the user's sessions and tokens.
     pub password: Option<String>,
@@ -59,7 +59,7 @@ impl AccountEdit {
 
 /// A session that is about to be opened.
 pub struct NewSession {
-    /// The change that opens it.
+    /// The metadata change that opens the session.
     pub change: DirectoryChange,
     /// The token for the browser's cookie. It is valid once the change is applied.
     pub token: String,
@@ -68,8 +68,8 @@ pub struct NewSession {
 impl Caller {
     /// Whether the caller manages all accounts, and not only those that it has created.
     fn is_full_administrator(&self, rights: &Rights) -> bool {
-        // An anonymous client is not a full administrator if the broker has a stored secret. It could otherwise obtain
-        // keys that stay valid after the broker is closed.
+        // An anonymous client is not a full administrator if the broker has a stored secret. Otherwise the client could
+        // obtain keys that stay valid when the broker later requires a login.
         let is_stranger = self.identity.is_none() && self.known.has_secret;
         !is_stranger && "admin".parse().is_ok_and(|role| rights.may_grant(&role))
     }

@@ -18,12 +18,12 @@ const COSTS: (u32, u32, u32) = (19_456, 2, 1);
 
 const HASHES_AT_ONCE: usize = 2;
 
-/// The address space that is reserved for a hash, in bytes. glibc returns a block of more than 32 MiB to the system
-/// when it is freed (`M_MMAP_THRESHOLD` in mallopt(3)). It keeps smaller ones: 40 logins made a broker grow to 290 MiB.
-/// The part that a hash does not use takes no memory.
+/// The number of bytes allocated to compute one hash. It is more than a hash needs, because glibc reliably returns a
+/// freed block to the system only above 32 MiB (`M_MMAP_THRESHOLD` in mallopt(3)). With smaller blocks, 40 logins made
+/// a broker grow to 290 MiB. The unused part of the block takes no physical memory.
 const MAPPED_BYTES: usize = 33 << 20;
 
-/// The lengths of a password in characters. NIST SP 800-63B asks for at least 8, and for room for 64.
+/// The allowed password lengths in characters. NIST SP 800-63B asks for a minimum of 8 and a maximum of at least 64.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 
 /// A dummy hash with the usual costs, which matches no known password. It is checked if a name has no password, so that
@@ -54,7 +54,7 @@ impl Hasher {
         .await
     }
 
-    /// Whether a password has this hash. Without a hash the result is false, and takes just as long.
+    /// Whether `password` matches `hash`. If `hash` is `None`, the result is false, but the check takes just as long.
     pub(crate) async fn verify(&self, password: &str, hash: Option<&str>) -> Result<bool, Denial> {
         let (password, stored) = (password.to_owned(), hash.unwrap_or(NOBODY).to_owned());
         let fits = self.run(move || {

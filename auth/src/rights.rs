@@ -99,7 +99,7 @@ enum Right {
     Consumer(Ids),
 }
 
-/// One id, or all ids with a prefix.
+/// The producer or consumer ids that a right covers: one id or, if the text ends in `*`, all ids with that prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Ids(String);
 
@@ -212,7 +212,7 @@ struct Held {
     rights: Vec<Right>,
     /// The prefix of the ids that the account may use without a right: its name and a colon.
     own_ids: String,
-    // The patterns of `read` and `write`, prepared for speed.
+    // The patterns of the `read` and `write` rights, compiled for fast matching.
     reads: Vec<Matcher>,
     writes: Vec<Matcher>,
 }
@@ -263,19 +263,20 @@ impl Rights {
         patterns(&held.rights, Permission::Work).any(|pattern| pattern.matches(queue))
     }
 
-    /// Whether the sequences of a producer id may be used.
+    /// Whether the caller may send records under this producer id, and so advance the id's sequence numbers.
     #[must_use]
     pub fn may_produce_as(&self, id: &str) -> bool {
         self.may_use(id, |right| matches!(right, Right::Producer(ids) if ids.has(id)))
     }
 
-    /// Whether the positions of a consumer id may be used.
+    /// Whether the caller may use this consumer id and the read positions that are stored under it.
     #[must_use]
     pub fn may_consume_as(&self, id: &str) -> bool {
         self.may_use(id, |right| matches!(right, Right::Consumer(ids) if ids.has(id)))
     }
 
-    /// Returns the prefix of the account's own ids, if it may use this consumer id only because of that prefix.
+    /// An account may use any id that begins with its name and a colon. Returns that prefix if the consumer `id` begins
+    /// with it and no granted right covers `id`.
     #[must_use]
     pub fn own_consumer_prefix(&self, id: &str) -> Option<&str> {
         let Held { rights, own_ids, .. } = &**self.0.as_ref()?;
@@ -289,7 +290,7 @@ impl Rights {
         id.starts_with(&held.own_ids) || held.rights.iter().any(allows)
     }
 
-    /// Whether one right covers all topics of a pattern.
+    /// Whether the caller has a single right that grants `permission` for all topics that `pattern` matches.
     #[must_use]
     pub fn has(&self, permission: Permission, pattern: &Pattern) -> bool {
         let Some(held) = &self.0 else { return true };
@@ -308,8 +309,8 @@ impl Rights {
         self.has_some(Permission::Admin)
     }
 
-    /// Returns patterns that together match the topics that `asked` matches and that may be read. The list is empty if
-    /// there can be no such topic.
+    /// Narrows the pattern `asked` to the topics that the caller may read, and returns the result as a list of
+    /// patterns. The list is empty if the caller may read none of these topics.
     #[must_use]
     pub fn readable(&self, asked: &Pattern) -> Vec<Pattern> {
         match &self.0 {

@@ -1,8 +1,8 @@
 //! The cluster's secret, from which all keys are derived.
 //!
 //! The file has one or two lines. Each line is a secret: 32 random bytes in base64, as `openssl rand -base64 32` prints
-//! them. The first secret is used for everything new. The second is only accepted, so that a secret can be replaced
-//! without an interruption.
+//! them. The first secret is used for everything new. The second only verifies existing credentials, so that a secret
+//! can be replaced without an interruption.
 //!
 //! HKDF-SHA256 (RFC 5869) derives a separate key for each purpose. The labels below are part of the format: if one
 //! changed, all keys, tokens or certificates of existing clusters would become invalid.
@@ -61,7 +61,7 @@ pub enum SecretError {
 #[derive(Clone)]
 pub(crate) struct Secret {
     bytes: [u8; 32],
-    /// The public name of the secret. It is the `kid` of tokens.
+    /// The public name of the secret. Tokens signed with this secret carry it in the JWT header field `kid`.
     pub(crate) id: String,
     for_keys: hmac::Key,
 }
@@ -77,7 +77,7 @@ impl Secret {
         derive(&self.bytes, label)
     }
 
-    /// Returns the secret of a key.
+    /// Derives the secret part of the client key `id` from this cluster secret.
     pub(crate) fn of_key(&self, id: &str, generation: u64) -> String {
         // The generation has a fixed length, so two different pairs never give the same input.
         let tag = hmac::sign(&self.for_keys, &[&generation.to_be_bytes(), id.as_bytes()].concat());
@@ -114,7 +114,7 @@ impl Secrets {
         (1..=2).contains(&secrets.len()).then_some(Self(secrets))
     }
 
-    /// Returns the text of the file.
+    /// Returns the secrets as the content of a secret file: one line of base64 for each.
     #[must_use]
     pub fn text(&self) -> String {
         self.0.iter().map(|secret| STANDARD.encode(secret.bytes) + "\n").collect()

@@ -1,4 +1,4 @@
-//! Verifies requests that are signed with AWS Signature Version 4. The access key is the id of a key.
+//! Verifies requests that are signed with AWS Signature Version 4. The id of an AKLight key is the AWS access key id.
 //!
 //! The client signs a canonical form of its request, and does not send the secret. The steps are those of "Create a
 //! signed AWS API request" in the IAM User Guide. Every region and service is accepted.
@@ -24,7 +24,7 @@ const TOLERANCE_SECONDS: u64 = 15 * 60;
 
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
-/// The bytes that are encoded in a name or value of the query, and in a path.
+/// The bytes that must be percent-encoded: `IN_QUERY` for a name or value in the query, and `IN_PATH` for a path.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
@@ -51,7 +51,7 @@ pub struct Signature {
     scope: String,
     /// The time of signing, in Unix seconds.
     time: u64,
-    /// The texts that the client may have signed: one for each form of the query.
+    /// The texts that the client may have signed. There are three, because clients encode the query in different ways.
     texts: [String; 3],
     hex: String,
 }
@@ -79,13 +79,13 @@ impl Signature {
             _ => return Err(malformed()),
         };
         let names = field("SignedHeaders")?;
-        // The order also rules out a name that is repeated to make the broker hash a long header many times.
+        // Strict sorting also forbids repeated names, with which a client could make the broker hash one header often.
         if !names.split(';').is_sorted_by(|one, next| one < next)
             || names.split(';').all(|name| name != "host")
         {
             return Err(Denial::unauthorized("SignedHeaders must be sorted, and include host"));
         }
-        // This header names the action of an SQS request. Unsigned, it could be changed in a captured request.
+        // `x-amz-target` names the action of an SQS request. If it were unsigned, an attacker could change the action.
         if !request.header(TARGET).is_empty() && names.split(';').all(|name| name != TARGET) {
             return Err(Denial::unauthorized("SignedHeaders must include x-amz-target"));
         }
@@ -167,7 +167,7 @@ impl SignedRequest<'_> {
     }
 }
 
-/// Returns the canonical form of a name or value of a query. A `+` is a space, as it is for the routes.
+/// Returns the canonical form of a name or value of a query. A `+` means a space, as in the HTTP handlers.
 fn encoded_again(text: &str) -> String {
     let plain: Vec<_> = percent_decode_str(&text.replace('+', " ")).collect();
     percent_encode(&plain, IN_QUERY).to_string()

@@ -80,7 +80,8 @@ impl<K: Hash + Eq + Clone> Rates<K> {
     }
 }
 
-/// Returns the address under which a client is counted. One machine usually owns a whole IPv6 network of 64 bits.
+/// Returns the address that identifies a client for limits. An IPv6 address is reduced to its /64 network, because one
+/// machine usually owns that whole network.
 #[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -110,7 +111,7 @@ impl Meters {
         Self { clock, meters: Mutex::default(), connections: Arc::default() }
     }
 
-    /// Returns an account's rate limiters, or `None` if it has no rate limit. New limits begin with a full burst.
+    /// Returns an account's rate limiters, or `None` if it has no rate limit. Changing the limits resets the limiters.
     pub(crate) fn of(&self, name: &str, limits: AccountLimits) -> Option<Arc<Meter>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut meters = self.meters.lock();

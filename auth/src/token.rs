@@ -1,7 +1,8 @@
 //! Signed tokens: JWTs (RFC 7519) with EdDSA (RFC 8037). The header's `kid` names the cluster's secret.
 //!
 //! A token says who its holder is. It does not say what the holder may do, because rights can change while a token is
-//! valid. The claim `aud` keeps the three uses apart, so that a login link is not an access token.
+//! valid. The claim `aud` marks a token as an access token, a session or a login link, so that none can pass as
+//! another.
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
@@ -61,7 +62,7 @@ pub(crate) struct Claims {
     aud: String,
     /// The name of the account.
     pub(crate) sub: String,
-    /// The generation of the account when the token was issued.
+    /// The account's generation number when the token was issued. The token becomes invalid when that number changes.
     #[serde(rename = "gen")]
     pub(crate) generation: u64,
     pub(crate) iat: u64,
@@ -110,7 +111,7 @@ impl Claims {
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER]);
         validation.set_audience(&[purpose.audience()]);
-        // The library would use the machine's clock, not the clock that is passed in.
+        // Expiry is checked below against `now`, because the library would use the machine's clock.
         validation.validate_exp = false;
         let key = DecodingKey::from_ed_der(key_pair(secret).public_key().as_ref());
         let claims: Self =

@@ -70,7 +70,7 @@ pub struct Spent {
 pub struct Cost {
     /// The title of the measured workload.
     pub title: &'static str,
-    /// The cost on the broker's side.
+    /// The instructions and allocations per record in the broker.
     pub server: Spent,
     /// The cost on the side of the client, which is the bench.
     pub client: Spent,

@@ -14,7 +14,7 @@ use crate::clock::now_ns;
 use crate::drive::histogram;
 use crate::work::float;
 
-/// The bytes of one append.
+/// The data that is appended to the test file before each measured sync.
 const APPEND: [u8; 4_096] = [b'x'; 4_096];
 
 /// The number of appends. This is enough to compute a 99th percentile, and takes about 0.2 seconds on a

@@ -30,9 +30,9 @@ pub struct Events {
     has_head: bool,
     /// Whether the event `hello` has arrived. From then on, the stream misses no new record.
     pub has_begun: bool,
-    // The bytes after the last complete chunk.
+    // The received bytes that do not form a complete HTTP chunk yet.
     chunked: Vec<u8>,
-    // The content of the chunks after the last complete event.
+    // The decoded chunk data that does not form a complete event yet.
     text: Vec<u8>,
 }
 

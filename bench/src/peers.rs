@@ -149,7 +149,8 @@ pub trait Feed {
     ) -> anyhow::Result<usize>;
 }
 
-/// The name of the work queue. AKLight keeps a queue of this name in partition 0, whose leader [`Way::leader`] returns.
+/// The name of the measured work queue. AKLight assigns this name to partition 0, so [`Way::leader`] returns the
+/// queue's leader.
 pub const QUEUE: &str = "work";
 
 /// The number of messages that a client of a work queue sends or receives at a time.
@@ -183,7 +184,7 @@ pub trait Worker {
     /// Appends a request for `count` messages, at most [`BATCH`]. The request waits if the queue is empty.
     fn request(&mut self, count: u64, out: &mut Vec<u8>);
 
-    /// Appends the requests that finish all messages received since the last call. There must be at least one.
+    /// Appends the requests that finish all messages received since the last call. At least one must be pending.
     fn finish(&mut self, out: &mut Vec<u8>);
 
     /// Whether all requests are answered completely.
@@ -246,7 +247,7 @@ pub struct Setup<'a> {
 pub struct Member {
     /// The address for clients.
     pub clients: SocketAddr,
-    /// The address for the other servers.
+    /// The address that the other servers of the cluster connect to.
     pub peers: SocketAddr,
     /// The address for a further service: AKLight's HTTP, or the port mapper that RabbitMQ needs.
     pub service: SocketAddr,

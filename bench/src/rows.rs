@@ -34,7 +34,7 @@ pub struct Row {
     pub is_full_only: bool,
     /// The names of the systems that are measured in this row.
     pub systems: &'static [&'static str],
-    /// The work that is done in each round.
+    /// The function that runs one round of the measurement.
     pub work: Work,
     /// The target values that AKLight should reach in this row of the report.
     pub goals: &'static [Goal],

@@ -31,7 +31,8 @@ pub struct Sizes {
     pub waiting_messages: u64,
     /// The number of clients that receive server-sent events.
     pub sse_clients: usize,
-    /// How long these clients are measured, in seconds: once without and once with a client that does not read.
+    /// How long the clients of server-sent events are measured, in seconds. They are measured twice: alone, and
+    /// together with a client that does not read.
     pub sse_seconds: u64,
     /// Whether to include the measurements that take too long for the quick run.
     pub is_full: bool,

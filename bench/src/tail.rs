@@ -92,7 +92,7 @@ pub struct Tail {
     /// The time from each record's scheduled send time to its delivery, in nanoseconds. Only the subscriber
     /// that never pauses is measured.
     pub deliveries: Histogram<u64>,
-    /// The figures of each second.
+    /// The latencies, memory use and disk use of each second of the run.
     pub seconds: Vec<Second>,
     /// The length of the deliberate pause in which the second subscriber read nothing.
     pub pause_seconds: u64,

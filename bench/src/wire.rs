@@ -27,7 +27,7 @@ const SENT_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of bytes of one read.
 const READ_BYTES: usize = 256 << 10;
 
-/// The maximum number of bytes that are kept of a partly received answer. This is enough for two records of 64 KiB.
+/// The size of the buffer for a partly received answer, in bytes. This is enough for two records of 64 KiB.
 const KEPT_BYTES: usize = 128 << 10;
 
 /// How long to wait for the answer of a server, in milliseconds. After that, the bench treats the server as

@@ -173,7 +173,7 @@ impl Broker {
         let connections_max = allow_files(limits.connections_max, guests.doors(), others, &events);
         http_door.allow_messaging(spare_files((connections_max * guests.doors()) as u64 + others));
         let limits = Limits { connections_max, ..limits };
-        // This cannot fail, because `store` is set only here.
+        // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
         let door = LineDoor::new(node.store().clone(), limits, clock.clone());
@@ -220,7 +220,7 @@ impl Broker {
 /// The listeners for the clients of Kafka and MQTT.
 struct Guests {
     kafka: Vec<TcpListener>,
-    /// The address that clients are told for each listener of `kafka`.
+    /// For each listener in `kafka`, the address that the broker advertises to clients.
     advertised: Vec<String>,
     mqtt: Vec<TcpListener>,
     keep_alive_max: u16,

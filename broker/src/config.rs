@@ -218,9 +218,9 @@ pub struct HttpConfig {
     pub hosts: Vec<String>,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNames,
-    /// The maximum number of series.
+    /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
     pub series_max: usize,
-    /// The maximum number of series of one source.
+    /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
     pub source_series_max: usize,
     /// The address of the web page as people type it (`--public-url`).
     pub public_url: Option<String>,

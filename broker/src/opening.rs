@@ -37,7 +37,7 @@ pub enum OpeningError {
     NoSecret {
         /// The file.
         file: PathBuf,
-        /// How to start without a secret.
+        /// The end of the error message, which tells the user how to start without a secret.
         other_way: &'static str,
     },
 }
@@ -164,8 +164,8 @@ fn hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
     hosts
 }
 
-/// Returns the address of the web page for a person. `bound` is where HTTP is served, and `announced` is the same port
-/// with the host that clients are told.
+/// Returns the URL of the web page, to show to the user. `bound` is the address on which HTTP listens. `announced` has
+/// the same port, with the host name that is advertised to clients.
 pub(crate) fn page_url(config: &BrokerConfig, bound: SocketAddr, announced: &str) -> String {
     let args = &config.security;
     let is_tls = args.tls == TlsMode::Required || args.tls_cert.is_some();

@@ -49,8 +49,8 @@ const REFUSED_FOR_US: u64 = 10_000;
 /// multiplied by this factor. A disconnected producer loses no records, but has to connect again.
 const PRODUCER_PATIENCE: u64 = 3;
 
-/// The maximum number of connections to one port of a closed broker that have not logged in yet. One takes up to 30 KiB
-/// for TLS, and as much for its first message.
+/// If a broker requires a login, each of its ports holds at most this many connections that have not logged in yet.
+/// Each such connection takes up to 30 KiB for TLS, and as much for its first message.
 const LOBBY_MAX: usize = 256;
 
 /// Limits the number of connections. Each connection needs one of `max` slots, called places.
@@ -99,29 +99,30 @@ impl Places {
         Arc::new(Self { max, quiet_us, is_by_address: false, clock, state: Mutex::default() })
     }
 
-    /// Creates `max` places for clients that have not logged in. A new connection replaces an idle one of the address
-    /// with the most places. So a flood from one address does not end the connection of a client that is about to
-    /// send its credential.
+    /// Creates `max` connection slots (places) for clients that have not logged in. When all are taken, a new
+    /// connection replaces an idle one from the address that holds the most slots. So a flood from one address does not
+    /// end the connection of a client that is about to send its credential.
     #[must_use]
     pub fn for_strangers(max: usize, clock: SharedClock) -> Arc<Self> {
         let max = AtomicUsize::new(max);
         Arc::new(Self { max, quiet_us: 0, is_by_address: true, clock, state: Mutex::default() })
     }
 
-    /// Creates the lobby of a port of a closed broker: the few places that connections hold until they have logged in.
-    /// It bounds the memory that strangers can take. `login` is the time that a connection gets if the lobby is full.
+    /// Creates a lobby: the few slots that the connections to one port hold until they have logged in. The lobby bounds
+    /// the memory that unauthenticated clients can take. When it is full, a new connection may replace one that has
+    /// been idle for the duration `login`.
     #[must_use]
     pub fn lobby(login: Duration, clock: SharedClock) -> Arc<Self> {
         Self::new(LOBBY_MAX, login, clock)
     }
 
-    /// Returns the number of places.
+    /// Returns the maximum number of connection slots (places).
     #[must_use]
     pub fn limit(&self) -> usize {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// Changes the number of places. Connections that have a place keep it.
+    /// Changes the maximum number of connection slots. Connections that have a slot keep it.
     pub fn set_limit(&self, max: usize) {
         self.max.store(max, Ordering::Relaxed);
     }
@@ -177,7 +178,7 @@ impl Places {
     }
 }
 
-/// Returns the number of places of each address.
+/// Counts how many connection slots each client address holds.
 fn counts(seats: &HashMap<u64, Arc<Seat>>) -> HashMap<IpAddr, usize> {
     let mut counts = HashMap::new();
     seats.values().for_each(|seat| *counts.entry(seat.from).or_default() += 1);

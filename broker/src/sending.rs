@@ -1,8 +1,8 @@
 //! Writes to a socket so that a client that reads slowly can be distinguished from a client that does not read.
 //!
 //! Linux reports a full socket as writable only when a third of its buffer is free, which can be more than a megabyte.
-//! A slow client may need minutes to read that much, and the doors would cut it off. But the socket accepts bytes as
-//! soon as it has any room. So a write that waits is retried regularly.
+//! A slow client may need minutes to read that much, and the broker would disconnect it for not reading. But the socket
+//! accepts bytes as soon as it has any room. So a write that waits is retried regularly.
 //!
 //! A smaller buffer would also help, but it would block a client that sends many requests before it reads the answers.
 
@@ -18,10 +18,11 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Sleep, sleep};
 
-/// The time between two attempts to write to a full socket. It is shorter than every time limit for a reader.
+/// The time between two attempts to write to a full socket. It is shorter than every timeout after which the broker
+/// disconnects a client that does not read.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
-/// The writing half of a socket.
+/// The writing half of a socket. While the socket is full, a write is retried regularly.
 pub struct Sending {
     socket: OwnedWriteHalf,
     /// The timer for the next attempt, while the socket is not reported as writable.
@@ -35,7 +36,8 @@ pub(crate) fn split(socket: TcpStream) -> (OwnedReadHalf, Sending) {
 }
 
 impl Sending {
-    /// Returns the result of an ordinary write. If that write has to wait, retries it when the timer has expired.
+    /// Returns `written`, the result of an ordinary write of `pieces`, if it is ready. Otherwise sends `pieces`
+    /// directly to the socket each time the retry timer expires, until the socket accepts some bytes.
     fn or_retry(
         &mut self,
         written: Poll<io::Result<usize>>,

@@ -41,7 +41,7 @@ pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Comm
     command
 }
 
-/// Makes the kernel send the signal `on_our_death` to the process of any command when the parent dies.
+/// Configures `command` so that the kernel sends its process the signal `on_our_death` when this process dies.
 pub fn tie(command: &mut Command, on_our_death: Signal) {
     let parent = getpid();
     let before_exec = move || {

@@ -10,8 +10,9 @@
 //!
 //! Each kind of client has its own folder, so that a container can be given one key without the other.
 //!
-//! This module can derive only the first generation of a key. After `aklight keys renew`, that generation is invalid,
-//! and the administrator writes the new key into the file. So a key that this module has not derived is never replaced.
+//! This module can derive only the original value of a key from the cluster's secret. `aklight keys renew` makes that
+//! value invalid, and the administrator then writes the new value into the file. So a key that this module has not
+//! derived is never replaced.
 
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -39,7 +40,7 @@ impl ClientKeys {
         self.0.join(id).join(format!("{id}.key"))
     }
 
-    /// Returns the file of certificate authorities beside a built-in key.
+    /// Returns the path of `ca.pem`, which holds the cluster's certificate authorities, in the folder of the key `id`.
     pub fn ca_file(&self, id: &str) -> PathBuf {
         self.0.join(id).join("ca.pem")
     }
@@ -70,8 +71,8 @@ impl ClientKeys {
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
         let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
         let (old, new) = (read(&file)?, secrets.key(id, 0));
-        // A file that equals `new` counts as ours even if the checksum differs. A crash between the two writes below
-        // leaves that state.
+        // A key file that already holds `new` counts as written by this module, even if the stored checksum differs. A
+        // crash between the two writes below leaves that state.
         let is_ours = ["", &new].contains(&old.trim()) || checksum(&old) == read(&checksum_file)?;
         if is_ours {
             update(&file, &format!("{new}\n"))?;

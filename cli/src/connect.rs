@@ -69,7 +69,7 @@ impl BrokerListArgs {
 }
 
 /// Returns the configuration of a client. The client's id is unique among all running commands. It begins with the id
-/// of the key, because a key may use such ids without an extra right.
+/// of the login key, because the broker accepts client ids with that prefix without an extra right.
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
     Ok(ClientConfig { login: login.at(brokers).await?, prefixes_id: true, ..config })

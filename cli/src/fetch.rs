@@ -52,7 +52,7 @@ pub struct FetchArgs {
     output: OutputArgs,
 }
 
-/// Parses how long a request waits for its first record or message.
+/// Parses the flag `--wait`, which says how long a request waits for its first record or message.
 pub fn wait(text: &str) -> Result<Duration, String> {
     let longest = Duration::from_millis(FETCH_WAIT_MS_MAX);
     match humantime::parse_duration(text) {

@@ -24,7 +24,7 @@ pub struct ManArgs {
     dir: Option<PathBuf>,
 }
 
-/// Prints the completions of a shell.
+/// Prints the script that lets the chosen shell complete `aklight` commands.
 pub fn completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "aklight", &mut script);

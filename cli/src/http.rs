@@ -5,8 +5,9 @@
 //! connection to the previous broker could not be opened. If a broker refuses a request, the broker's
 //! message is shown.
 //!
-//! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. This module resolves the
-//! broker's name itself, so that the address which was checked is the one that gets the key.
+//! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. These rules depend on the
+//! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
+//! it has checked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -221,7 +222,8 @@ impl Http {
         };
         let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
         let client = client.map_err(|error| Failure::Refused(error.into()))?;
-        // The URL uses the host name in the certificate. The `Host` header keeps the user's address, for use in links.
+        // With TLS, the URL must use the host name in the broker's certificate. The `Host` header keeps the address
+        // that the user gave, because the broker builds links from it.
         let request =
             client.request(method, format!("{scheme}://{host}:{port}{path}")).header(HOST, address);
         Ok(match key {

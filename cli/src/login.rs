@@ -53,7 +53,8 @@ fn with_secret(login: Login, secrets: &Secrets) -> Login {
     login.or_key(secrets.key(ROOT, 0)).or_authorities(secrets.authorities_pem())
 }
 
-/// Returns the login from a secret on this machine, if the brokers are on this machine and one of them has that secret.
+/// Derives a login from a cluster secret that is stored on this machine. Returns `None` unless all `addresses` are
+/// loopback addresses and one of these brokers uses that secret.
 async fn of_this_machine(addresses: &[String]) -> Option<Login> {
     let found = find_secrets().ok()?;
     for address in addresses {
@@ -72,8 +73,8 @@ async fn of_this_machine(addresses: &[String]) -> Option<Login> {
     None
 }
 
-/// Returns the readable secrets in the default data folders of `broker`, `serve` and `up`, in this order, each with its
-/// file. The list is not empty. The error names each file that was tried.
+/// Searches the default data folders of `broker`, `serve` and `up`, in this order, and returns each readable secret
+/// with its path. Fails if there is none. The error then names each file that was tried.
 pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
     let up = folder_in("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
     let folders = [

@@ -46,7 +46,7 @@ pub struct ProduceArgs {
     output: OutputArgs,
 }
 
-/// Parses a header.
+/// Parses a record header that is written as `NAME=VALUE`.
 pub fn header(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let (name, value) = pair.ok_or("a header is a name, = and a value, as in trace=4bf9")?;

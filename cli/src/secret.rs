@@ -129,7 +129,7 @@ impl FileArgs {
         }
     }
 
-    /// Returns the command line of another step.
+    /// Returns the command that the user must type for the given step in replacing the secret.
     fn step(&self, step: &str, id: &str) -> String {
         let flag = |file: &PathBuf| format!(" --cluster-secret-file {}", file.display());
         let flag = self.cluster_secret_file.as_ref().map(flag).unwrap_or_default();
@@ -137,7 +137,8 @@ impl FileArgs {
     }
 }
 
-/// One line of the file. This type has no `Debug`, so that a secret cannot reach a log by accident.
+/// One secret, with its id and its line in the secret's file. This type has no `Debug`, so that a secret cannot reach a
+/// log by accident.
 struct Line {
     id: String,
     text: String,
@@ -154,7 +155,8 @@ fn write(file: &Path, lines: &[Line]) -> anyhow::Result<()> {
         .with_context(|| format!("{} cannot be written", file.display()))
 }
 
-/// Returns the position of a secret. The error does not repeat `id`, which may be a secret that was pasted by mistake.
+/// Returns the index of the secret `id` in `lines`. The error does not repeat `id`, which may be a secret that was
+/// pasted by mistake.
 fn position(file: &Path, lines: &[Line], id: &str) -> anyhow::Result<usize> {
     lines.iter().position(|line| line.id == id).with_context(|| {
         let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();

@@ -25,7 +25,7 @@ const NEWEST_WINDOW: u64 = 1024;
 /// The position at which reading begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum From {
-    /// At this offset in each partition.
+    /// Reading begins at this offset in each partition.
     Offset(u64),
     /// Reading begins at this time, in Unix milliseconds.
     Time(u64),

@@ -80,7 +80,8 @@ impl Watcher {
         )
     }
 
-    /// Returns the consumer's mutes. Each has a rule, topics, an end, a user and a reason.
+    /// Returns the mutes that the consumer reports. A mute stops the messages about some alerts for a time. Each has a
+    /// rule, topics, an end time, a user and a reason.
     pub fn mutes(&self) -> impl Iterator<Item = &Value> {
         self.record["mutes"].as_array().into_iter().flatten()
     }
@@ -105,7 +106,7 @@ pub fn muted(mute: &Value) -> String {
 pub const NOBODY: &str =
     "No consumer is running, so no alerts are sent. Start one with: aklight consumer";
 
-/// Reads the state of all consumers. If a consumer seems silent, waits a few seconds for another record of it.
+/// Reads the state of all consumers. If a consumer seems silent, waits a few seconds for its next record.
 pub async fn watchers(client: &mut Client) -> anyhow::Result<Vec<Watcher>> {
     let clock = SystemClock::new();
     let pattern = Pattern::new("consumers/+")?;

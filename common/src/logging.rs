@@ -127,7 +127,7 @@ fn one_line(event: &str) -> Cow<'_, str> {
 /// Converts the log level setting into `tracing` filter directives. A single level such as `debug` applies only to
 /// AKLight's own modules. openraft is limited to errors, because it logs a warning for every failed heartbeat, ten
 /// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once. rustls is
-/// limited too, because a stranger could fill the log with its warnings about malformed handshakes.
+/// also limited to errors, because any client could fill the log with its warnings about malformed handshakes.
 fn directives(wanted: &str) -> String {
     match wanted.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {

@@ -254,8 +254,8 @@ pub fn charted_fields() -> impl Iterator<Item = &'static str> {
     std::iter::once(VALUE).chain(directions.copied())
 }
 
-/// Returns the JSON of a number or a word in a payload, such as `1.5` or `"healthy"`. The first field of this name
-/// counts.
+/// Returns the raw JSON value of the field `name` in a payload, such as `1.5` or `"healthy"`. The value must be a
+/// number or a single word. If several fields have this name, the first is used.
 ///
 /// The rest of the payload is not parsed, because this function runs for every sample.
 #[must_use]

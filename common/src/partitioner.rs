@@ -65,7 +65,7 @@ impl Partitioner {
         self.route_key(key)
     }
 
-    /// Returns the partition for records that must keep their order within a topic, and have no key.
+    /// Chooses the partition from the topic's name. Use it for records that have no key but must stay in order.
     pub fn route_topic(&self, topic: &str) -> PartitionId {
         PartitionId(djb2(topic.as_bytes()) % self.partitions)
     }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::PartitionId;
 use crate::partitioner::djb2;
 
-/// The beginning of all topics of queues.
+/// Every topic that belongs to a queue begins with this prefix.
 pub const TOPIC_PREFIX: &str = "$queue/";
 
 /// The beginning of the topics on which workers report their state: `workers/QUEUE/WORKER`.
@@ -30,13 +30,14 @@ pub const RECEIVE_MAX: u32 = 10_000;
 /// The longest time that a request waits for a message. FETCH has the same limit.
 pub const WAIT_MS_MAX: u32 = 300_000;
 
-/// The longest visibility timeout: twelve hours, as in Amazon SQS. A worker that needs longer extends it.
+/// The longest visibility timeout: twelve hours, as in Amazon SQS. A worker that needs more time for a message must
+/// extend the timeout before it expires.
 pub const HOLD_MS_MAX: u32 = 12 * 3_600_000;
 
 /// The longest delay of a message: 30 days.
 pub const DELAY_MS_MAX: u32 = 30 * 24 * 3_600_000;
 
-/// The maximum number of messages of one queue that workers hold at a time.
+/// Workers can hold at most this many messages of one queue at a time. A held message is received but not finished.
 pub const IN_HAND_MAX: u64 = 100_000;
 
 /// How long a deduplication id is remembered: five minutes, as in Amazon SQS.
@@ -45,7 +46,7 @@ pub const DEDUP_MS: u64 = 300_000;
 /// The maximum length of a deduplication id.
 pub const DEDUP_BYTES_MAX: usize = 512;
 
-/// The reason for returning a message is cut to this length.
+/// A worker that returns a message can give a reason. The reason is truncated to this many bytes.
 pub const REASON_BYTES_MAX: usize = 256;
 
 /// The maximum size of the names and values of a queue's labels. It is enough for the 50 tags of Amazon SQS.
@@ -60,7 +61,8 @@ pub mod header {
     pub const DELAY: &str = "$delay";
     /// Set by the sender: the milliseconds after which the message is deleted, unless a worker holds it.
     pub const TTL: &str = "$ttl";
-    /// Set by the sender: a later message with the same value is dropped for [`DEDUP_MS`](super::DEDUP_MS).
+    /// Set by the sender: a deduplication id. The queue drops any further message that has the same id and arrives
+    /// within [`DEDUP_MS`](super::DEDUP_MS).
     pub const DEDUP: &str = "$dedup";
     /// Set on a dead letter: the queue that it comes from.
     pub const FROM: &str = "$from";
@@ -68,7 +70,8 @@ pub mod header {
     pub const REASON: &str = "$reason";
     /// Set on a dead letter: how often it was handed out.
     pub const ATTEMPTS: &str = "$attempts";
-    /// Set on a dead letter: the last failed attempts, a line each: number, Unix milliseconds and reason.
+    /// Set on a dead letter: its last failed attempts. Each line holds the number of an attempt, its time in Unix
+    /// milliseconds, and the reason for the failure.
     pub const HISTORY: &str = "$history";
 }
 
@@ -86,7 +89,7 @@ impl QueueName {
     /// Checks a name without copying it.
     ///
     /// # Errors
-    /// When it is not a name.
+    /// When `name` is not a valid queue name.
     pub fn check(name: &[u8]) -> Result<&str, QueueError> {
         let stem = name.strip_suffix(DEAD.as_bytes()).unwrap_or(name);
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-.".contains(byte);
@@ -251,8 +254,8 @@ pub struct Settings {
     pub ttl_ms: Option<u64>,
     /// The number of attempts after which a message becomes a dead letter, or `None` for no limit. The default is 5.
     pub attempts: Option<u32>,
-    /// The queue for dead letters. By default it is the queue's name with the suffix `.dead`. A queue that already has
-    /// this suffix has no such default, and its attempts are then not limited.
+    /// The queue that receives the messages that have used up their attempts (dead letters). The default is this
+    /// queue's name plus `.dead`. If the name already ends in `.dead`, there is no default, and attempts are unlimited.
     pub dead: Option<QueueName>,
     /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
     pub labels: BTreeMap<String, String>,
@@ -302,7 +305,7 @@ impl Settings {
     }
 }
 
-/// The numbers of a queue's messages. `sent = waiting + delayed + in_hand + moving + done` always holds.
+/// The number of a queue's messages in each state. `sent = waiting + delayed + in_hand + moving + done` always holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counts {
     /// Messages that the queue has accepted since it was created. Duplicates are not counted.
@@ -319,7 +322,7 @@ pub struct Counts {
     pub done: u64,
 }
 
-/// A queue, as people and programs see it.
+/// The description of a queue that clients get: its settings and its current counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueView {
     /// The name.
@@ -332,9 +335,9 @@ pub struct QueueView {
     pub created_ms: u64,
     /// When the settings were last changed, in Unix milliseconds.
     pub changed_ms: u64,
-    /// The numbers of messages.
+    /// The number of messages in each state.
     pub counts: Counts,
-    /// The space that the unfinished messages count for, in bytes.
+    /// The size of the unfinished messages in bytes, as it is counted against the queue's space limit.
     pub bytes: u64,
     /// When the oldest unfinished message was sent, in Unix milliseconds, to within a second.
     pub oldest_ms: Option<u64>,

@@ -1,4 +1,4 @@
-//! Series: metrics with labels, as OpenTelemetry, Prometheus and StatsD have them. Each series is one topic.
+//! A series is a metric with one set of labels, as in OpenTelemetry, Prometheus and StatsD. Each series is one topic.
 //!
 //! ```text
 //! metrics/series/shop/web1:8080/orders_total/8e6b3b30929e8941
@@ -22,26 +22,28 @@ use crate::topic::unescape;
 /// The beginning of the topics of all series.
 pub const PREFIX: &str = "metrics/series/";
 
-/// The default limit on the series of one source. A node_exporter has about 1,000, and a large exporter 10,000.
+/// By default, one source (a pair of the labels `job` and `instance`) may have at most this many series. Prometheus's
+/// `node_exporter` has about 1,000, and a large exporter 10,000.
 pub const PER_SOURCE_MAX: usize = 20_000;
 
-/// The maximum length of the name, the unit and the labels of a series, as JSON. A whole record then fits into one
-/// atomic write to a collector's pipe.
+/// The maximum total length of a series' name, unit and labels, written as JSON. With this limit, a collector process
+/// can send a whole record to the producer in one atomic write to a pipe.
 pub const DESCRIPTION_BYTES_MAX: usize = 3_600;
 
-/// The maximum lengths of the levels for the job, the instance and the name. They leave room for `alerts/{rule}/`.
+/// The maximum lengths of the topic levels for the job, the instance and the name. The topic must stay valid when an
+/// alert about the series puts `alerts/{rule}/` before it.
 const LEVEL_BYTES_MAX: [usize; 3] = [36, 44, 68];
 
-/// The usual length of the fields of a payload before the description, rounded up.
+/// The usual length of the start of a payload (the fields `ts`, `value` and `interval_ms`), rounded up.
 const HEAD_BYTES: usize = 80;
 
 /// The last character of a topic level that was truncated.
 const CUT: char = '~';
 
-/// The level for a label that is missing.
+/// The topic level that is used if a series has no `job` label or no `instance` label.
 const MISSING: &str = "-";
 
-/// The `value` that says that a series has ended.
+/// A payload has this JSON text in its field `value` if the series has ended.
 const ENDED: &str = "\"stale\"";
 
 /// The type of a metric. The buckets, the sum and the count of a histogram are series of their own.
@@ -83,11 +85,11 @@ pub enum SeriesError {
     TooLong,
 }
 
-/// A series whose records can be written.
+/// The topic of a series and the constant part of its payloads, prepared once for writing many records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Series {
     topic: String,
-    /// The end of each payload, from `"unit"` on.
+    /// The JSON text with which each payload ends: the unit, the name, the type and the labels.
     description: Vec<u8>,
 }
 
@@ -106,8 +108,9 @@ pub struct Description {
 }
 
 impl Description {
-    /// Reads a payload. Returns `None` if it is far too long, or names another job, instance or metric than its topic.
-    /// Rights apply to topics, so such a payload could forge the series of another client.
+    /// Reads the description from a payload. Returns `None` if the payload is invalid or far too long, or if its job,
+    /// instance or metric differs from the one in `topic`. Access rights are checked only for the topic, so without
+    /// this check a client could forge the series of another client.
     #[must_use]
     pub fn of(topic: &str, payload: &[u8]) -> Option<Self> {
         let payload = Some(payload).filter(|it| it.len() <= 2 * DESCRIPTION_BYTES_MAX)?;
@@ -120,8 +123,8 @@ impl Description {
 }
 
 impl Series {
-    /// Describes a series. The labels may be in any order. Of two with the same name, the later one counts. A label
-    /// with an empty value is left out.
+    /// Describes a series. The labels may be in any order. If two labels have the same name, the later one is used. A
+    /// label with an empty value is left out.
     ///
     /// # Errors
     /// When the name is empty, or the description is too long.
@@ -171,7 +174,7 @@ impl Series {
         HEAD_BYTES + 2 * self.topic.len() + self.description.len()
     }
 
-    /// Returns the payload of a sample. Without a value, it says that the series has ended.
+    /// Returns the payload of a sample. If `value` is `None`, the payload says that the series has ended.
     #[must_use]
     pub fn payload(&self, ts_ms: u64, value: Option<f64>, interval_ms: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + self.description.len());
@@ -213,14 +216,14 @@ fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
     }
 }
 
-/// The 64-bit FNV-1a of the texts, each followed by the byte 0xFF, which UTF-8 does not use. It is a part of stored
-/// topics, so it must never change.
+/// Returns the 64-bit FNV-1a hash of the texts. Each text is terminated with the byte 0xFF, which never occurs in
+/// UTF-8. The hash is part of the names of stored topics, so the algorithm must never change.
 fn hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     texts.fold(0xcbf2_9ce4_8422_2325, |hash, text| step(text.bytes().fold(hash, step), 0xff))
 }
 
-/// Returns the beginning of a topic up to the hash. A level that is not given is `+`.
+/// Returns the topic of a series without its last level, the hash. Each `None` becomes the wildcard `+`.
 fn levels(job_instance_name: [Option<&str>; 3]) -> String {
     let mut out = String::with_capacity(128) + PREFIX;
     for (text, bytes_max) in job_instance_name.into_iter().zip(LEVEL_BYTES_MAX) {
@@ -250,8 +253,8 @@ const fn is_plain(byte: &u8) -> bool {
     matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' | b'.' | b':' | b'@')
 }
 
-/// Returns a pattern for the series with this job, instance and name. `None` stands for any. The pattern may also match
-/// series whose long labels only begin alike.
+/// Returns a pattern for the series with this job, instance and name. `None` matches any value. Long values are
+/// truncated in topics, so the pattern may also match a series whose value merely has the same beginning.
 #[must_use]
 pub fn pattern(job_instance_name: [Option<&str>; 3]) -> String {
     levels(job_instance_name) + "+"
@@ -300,8 +303,8 @@ pub fn value(payload: &[u8]) -> Option<Option<f64>> {
     }
 }
 
-/// Makes a valid Prometheus name of a metric or a label: each run of other characters than letters and digits becomes
-/// one `_`.
+/// Converts the name of a metric or label to a valid Prometheus name. ASCII letters and digits are kept, and each run
+/// of other characters becomes one `_`.
 #[must_use]
 pub fn sanitized(name: &str) -> Cow<'_, str> {
     if name.bytes().all(|byte| byte.is_ascii_alphabetic()) {

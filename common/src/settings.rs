@@ -282,8 +282,8 @@ pub fn state_dir() -> PathBuf {
     state.unwrap_or_else(env::temp_dir).join("aklight")
 }
 
-/// Returns the folder that an environment variable names, if it is set. It is for a command that looks for the files of
-/// another command.
+/// Returns the folder that an environment variable names, if the variable is set. A command uses this to find the files
+/// of another command, such as the data directory of a broker.
 #[must_use]
 pub fn folder_in(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)

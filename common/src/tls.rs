@@ -5,5 +5,6 @@
 /// issues a certificate below `.invalid` (RFC 6761).
 pub const BROKER_NAME: &str = "broker.aklight.invalid";
 
-/// The beginning of the common name of a cluster's certificate authority.
+/// The common name (CN) of a cluster's own certificate authority begins with this text. Clients recognize such an
+/// authority by it.
 pub const AUTHORITY_NAME: &str = "AKLight cluster authority";

@@ -13,7 +13,8 @@ pub const REPORTS: &str = "workers/+/+";
 /// The longest time between two reports of a worker.
 pub const EVERY_MS: u64 = 5_000;
 
-/// How long a report is shown. Three reports may be missed, for example during an election.
+/// How long a worker stays listed after its latest report. The time allows for three lost reports, for example while
+/// the brokers elect a leader.
 pub const SHOWN_MS: u64 = 4 * EVERY_MS;
 
 /// The state of a worker's circuit breaker.
@@ -58,7 +59,7 @@ pub struct Report {
     pub done: u64,
     /// The number of commands that have failed since the worker started.
     pub failed: u64,
-    /// Why the last failed command failed.
+    /// The reason for the most recent failure of a command.
     pub reason: Option<String>,
     /// Whether this is the worker's last report.
     pub ended: bool,

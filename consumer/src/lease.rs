@@ -77,7 +77,7 @@ pub enum LeaseError {
     /// The lease record was stored at this offset, but cannot be read back.
     #[error("the turn at offset {0} cannot be read")]
     Unreadable(Offset),
-    /// The broker answered with an old lease record, so it is unknown which consumer is active.
+    /// The broker answered with the lease record of an earlier attempt, so it is unknown which consumer is active.
     #[error("the broker does not know the newest turn yet")]
     Behind,
     /// No answer came in time.
@@ -85,8 +85,8 @@ pub enum LeaseError {
     Late,
 }
 
-/// A lease that is stored as a record and is valid for a few seconds. If several consumers have the same name, only the
-/// holder of the lease is active.
+/// A parsed lease record. For a few seconds, it makes the consumer `instance` the only active one among the consumers
+/// with the same id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Turn {
     offset: Offset,
@@ -126,7 +126,7 @@ pub struct Lease {
     /// The client that sent this consumer's newest lease record. The client is reused, because it already knows the
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<Producer>,
-    /// The information about this consumer that is included in each of its lease records.
+    /// This consumer's status, such as its rules and mutes. Each of its lease records includes the status.
     watching: watch::Receiver<Watching>,
 }
 

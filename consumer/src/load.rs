@@ -33,7 +33,7 @@ pub enum LoadError {
     Mistakes(Mistakes),
 }
 
-/// Reads and checks a file. Returns its rules together with the built-in ones.
+/// Reads and checks a rules file. Returns its rules together with the built-in ones.
 ///
 /// # Errors
 /// [`LoadError`].

@@ -48,7 +48,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Creates a replay with these rules. Rules in container labels are added when their records are replayed.
+    /// Creates a replay with these rules. Containers may define further rules in labels. These are added when the
+    /// record that describes the container is replayed.
     #[must_use]
     pub fn new(rules: Rules) -> Self {
         let Rules { list, quiet, .. } = rules;
@@ -125,7 +126,7 @@ impl Replay {
         &self.mistakes
     }
 
-    /// Advances the clock to the arrival of a record.
+    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or end on the way.
     fn pass_time(&mut self, at_ms: u64) -> Vec<Rung> {
         if self.now_ms == 0 {
             self.now_ms = at_ms;

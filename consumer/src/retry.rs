@@ -76,7 +76,7 @@ pub struct TestResult {
     pub channel: Channel,
     /// The recipient.
     pub to: String,
-    /// The reason why the message did not arrive.
+    /// Why the message could not be sent, or `None` if it was sent.
     pub trouble: Option<String>,
 }
 

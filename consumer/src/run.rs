@@ -112,7 +112,8 @@ impl Setup {
         let (announcements, queue) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let (announced_in, announced) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let first = memory.announcements.front().map_or(memory.next_sequence, |a| a.sequence);
-        // A key with the role `consumer` may use only producer ids that begin with the key's id, hence `prefixes_id`.
+        // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
+        // adds that prefix.
         let producer =
             ClientConfig { id: memory.producer.clone(), prefixes_id: true, ..config.clone() };
         tokio::spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));

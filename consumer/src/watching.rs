@@ -16,7 +16,7 @@ const MUTES_MAX: usize = 100;
 /// The maximum number of rule names that a consumer reports.
 pub const NAMES_MAX: usize = 100;
 
-/// What a consumer watches.
+/// The status that a consumer reports about itself: what it monitors, by which rules, and where alerts are sent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Watching {
     /// The number of machines whose samples are judged.

@@ -86,7 +86,7 @@ fn host_name() -> String {
 }
 
 impl SharedArgs {
-    /// Returns the configuration of a client.
+    /// Returns the settings with which this process connects to the brokers.
     pub fn config(&self) -> ClientConfig {
         ClientConfig {
             login: self.login.login(),
@@ -94,7 +94,7 @@ impl SharedArgs {
         }
     }
 
-    /// Returns the name of the process.
+    /// Returns the name under which this process is shown: `--id`, or else the machine's name.
     pub fn name(&self) -> String {
         self.id.clone().unwrap_or_else(host_name)
     }
@@ -121,7 +121,7 @@ impl ServerArgs {
     }
 }
 
-/// Waits until the process is told to end.
+/// Waits for SIGTERM or SIGINT.
 pub async fn ending() -> anyhow::Result<()> {
     let (mut terminated, mut interrupted) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);

@@ -19,7 +19,7 @@ use crate::programs::Programs;
 use crate::runner::Runner;
 use crate::server::orders;
 
-/// Runs the job that standard input describes.
+/// Reads a job, as JSON, from standard input and runs it.
 pub async fn run() -> Result<()> {
     let handover = serde_json::from_reader(io::stdin().lock());
     let Handover { brokers, login, job, order } =
@@ -29,7 +29,7 @@ pub async fn run() -> Result<()> {
     let Some((offset, action)) = order else { return answer(&engine, &job).await };
     let known = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
     let status = orders::apply(known.clone(), offset, action, job.clone());
-    // A server may have begun to carry out the order.
+    // `apply` returns `None` if a jobs server has already applied the order. The stored status is then used.
     let status =
         status.or(known.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
     Runner::new(engine, status).run().await
@@ -38,7 +38,8 @@ pub async fn run() -> Result<()> {
 /// Writes the result of a query to standard output as it is computed.
 async fn answer(engine: &Engine, job: &Job) -> Result<()> {
     let Work::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
-    // Both runs of `--verify` must read the same records. A query over files needs no broker.
+    // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
+    // ignored, because a query over files needs no broker.
     let to = if *verify { engine.journal.ends().await.unwrap_or_default() } else { Vec::new() };
     let (window, now_ms) = (Window { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
     let input = Input { dir: &job.dir, window, now_ms, progress: Arc::default() };

@@ -7,10 +7,10 @@ use aklight_common::client::ClientError;
 use aklight_common::jobs::JournalError;
 use aklight_common::wire::ErrorCode;
 
-/// Marks an error that goes away when brokers or workers are back.
+/// These words are added to the text of an error that will go away when the brokers or workers are available again.
 pub const TEMPORARY: &str = "temporary failure";
 
-/// Returns the text of an error from the brokers.
+/// Returns the text of an error from the brokers. If a retry may succeed, the text includes `TEMPORARY`.
 pub fn of_broker(error: &ClientError) -> String {
     match error {
         _ if error.is_passing() => format!("{error} ({TEMPORARY})"),
@@ -33,7 +33,7 @@ pub fn text(error: &anyhow::Error) -> String {
     if let Some(error) = error.downcast_ref() {
         return of_broker(error);
     }
-    // The engine's errors repeat the texts of their causes.
+    // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
     error.chain().map(ToString::to_string).fold(String::new(), |all, cause| match all.as_str() {
         "" => cause,
         _ if all.contains(&cause) => all,

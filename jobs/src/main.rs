@@ -34,11 +34,12 @@ use aklight_common::settings;
 use clap::{Parser, Subcommand};
 use tokio::runtime::Builder;
 
-/// The log filter of a service. It limits Ballista, which logs every task and each failure that it recovers from.
+/// The default log filter of a server or worker. It quietens Ballista, which would otherwise log every task and each
+/// failure that it recovers from.
 const SERVICE_LOG: &str =
     "info,ballista_core=error,ballista_scheduler=warn,ballista_executor=error";
 
-/// The stack of a thread, in bytes. The engine walks plans recursively.
+/// The stack size of a thread, in bytes. It is large because DataFusion walks plans recursively.
 const STACK_BYTES: usize = 16 << 20;
 
 /// SQL and map-reduce over AKLight's topics, queues and files.

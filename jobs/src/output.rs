@@ -14,7 +14,8 @@ use datafusion::parquet::basic::Compression;
 use datafusion::parquet::file::properties::WriterProperties;
 use futures::{Stream, StreamExt};
 
-/// The maximum number of rows in a table. Nobody reads more in a terminal, and all of them must be in memory.
+/// The maximum number of rows that are printed in the table format. Nobody reads more in a terminal, and the printed
+/// rows must all be held in memory.
 const TABLE_ROWS_MAX: usize = 1_000;
 
 /// Writes all rows, and returns their number. A result without columns, such as that of `DROP TABLE`, writes nothing.
@@ -87,7 +88,7 @@ impl<W: Write + Send> Writer<W> {
                     )?;
                 }
             }
-            // An empty result still has its header line.
+            // An empty batch is written so that a result without rows still gets its header line.
             Self::Csv(mut writer) => writer.write(&RecordBatch::new_empty(schema))?,
             Self::Json(mut writer) => writer.finish()?,
             Self::Parquet(writer) => drop(writer.close()?),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use aklight_common::jobs::Stage;
 use parking_lot::Mutex;
 
-/// The progress of a run, which its parts update.
+/// The progress of a run. The code that reads the log updates it, and so does the scheduler of the workers.
 #[derive(Debug, Default)]
 pub struct Progress {
     pieces: AtomicU64,
@@ -15,7 +15,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Notes that more pieces will be read.
+    /// Adds `count` to the number of pieces (ranges of the log) that the run will read.
     pub fn add_pieces(&self, count: usize) {
         self.pieces.fetch_add(count as u64, Ordering::Relaxed);
     }
@@ -25,12 +25,12 @@ impl Progress {
         self.pieces_read.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes the state of the run on workers.
+    /// Stores the progress of each stage of a plan that runs on workers.
     pub fn set_stages(&self, stages: Vec<Stage>) {
         *self.on_workers.lock() = Some(stages);
     }
 
-    /// Returns the stages.
+    /// Returns the progress of each stage. A run without workers has one stage, whose tasks are the pieces of the log.
     pub fn stages(&self) -> Vec<Stage> {
         self.on_workers.lock().clone().unwrap_or_else(|| {
             // One more task stands for the work after the last piece.

@@ -34,7 +34,8 @@ const PRODUCTS: [(&str, u64); 8] = [
     ("Matcha Latte", 1000),
 ];
 
-/// The first month. Three months from here on lie in two half-years, which query 3 tells apart.
+/// The first month of the data. The default three months then span two half-years, which matters because query 3 of the
+/// example groups by half-year.
 const FIRST_MONTH: Date = date(2024, 5, 1);
 
 /// The arguments of `aklight-jobs shop-data`.
@@ -53,7 +54,8 @@ pub struct ShopArgs {
     seed: u64,
 }
 
-/// SplitMix64 (Steele, Lea and Flood, 2014). The generators of libraries may change their numbers with a release.
+/// The random number generator `SplitMix64` (Steele, Lea and Flood, 2014). A library is not used, because a new release
+/// of it might give other numbers for the same seed.
 struct Dice(u64);
 
 impl Dice {
@@ -73,7 +75,7 @@ fn money(cents: u64) -> String {
     format!("{}.{:02}", cents / 100, cents % 100)
 }
 
-/// Writes the files.
+/// Writes the five CSV files of the coffee shop example into `args.dir`.
 pub fn run(args: &ShopArgs) -> Result<()> {
     write(args).with_context(|| format!("{} cannot be written", args.dir.display()))
 }

@@ -24,7 +24,7 @@ use crate::programs::Codec;
 use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
 use crate::{engine, failure};
 
-/// The time between two reads of the lease.
+/// How often the worker reads the lease, the record that names the active jobs server.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Works until the process is told to end.
@@ -35,8 +35,8 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
     })?;
     let journal = Journal { pool: Pool::new(args.shared.config()) };
     let is_ending = tokio::select! {
-        // The signal is checked first. Ballista also receives it and would wait for its tasks, which is pointless,
-        // because the server repeats their run anyway.
+        // The shutdown signal is checked first. Otherwise Ballista, which also receives the signal, would wait for its
+        // running tasks. That is pointless, because the server repeats the whole run anyway.
         biased;
         ended = ending() => ended.map(|()| true),
         served = serve(args, &journal, &dir) => served.map(|()| false),
@@ -74,7 +74,8 @@ async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits for a server that takes workers and whose instance id is not `known`. Returns its instance id and address.
+/// Waits until the active server accepts workers and its instance id differs from `known`. Returns the server's
+/// instance id and address.
 async fn next_server(journal: &Journal, known: Option<&str>) -> (String, String) {
     let mut said = String::new();
     loop {

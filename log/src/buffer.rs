@@ -2,10 +2,10 @@
 //!
 //! The buffers avoid two costs. Each takes more time than the read itself. First, the system gives new memory to a
 //! process page by page and fills each page with zeros. To avoid this, a few buffers are kept and shared by all logs of
-//! the process. Second, on some processors a copy of a few KiB runs at a fifth of its normal speed if the destination's
-//! offset within its page is slightly higher than the source's. A large `Vec` happens to begin at such an unfavourable
-//! offset. So a buffer is aligned like the file: each byte has the same offset within its memory page as within its
-//! file page.
+//! the process. Second, on some processors the speed of a copy depends on the offsets of source and destination within
+//! their pages. If the destination's offset is slightly higher, a copy of a few KiB runs at a fifth of its normal
+//! speed. A large `Vec` happens to begin at such an unfavourable offset. So a buffer is aligned like the file: each
+//! byte has the same offset within its memory page as within its file page.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

@@ -32,8 +32,8 @@ use crate::segment::Segment;
 use crate::state::Shared;
 use crate::writer::Op;
 
-/// The disk space in bytes that the compression of a segment must leave free, so that Raft votes and checkpoints can
-/// still be written.
+/// Compressing a segment must leave this many bytes free on the disk, so that Raft votes and checkpoints can still be
+/// written.
 const CHECKPOINT_BYTES: u64 = 1 << 20;
 
 /// The result of compressing a segment.

@@ -42,7 +42,8 @@ pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 /// typical read request.
 const BLOCKS_AT_ONCE: u64 = 16;
 
-/// The magic number. A single flipped bit cannot turn it into the magic number of a batch.
+/// The magic number at the start of a compressed segment. An uncompressed segment starts with the magic number of a
+/// batch, and a single flipped bit cannot turn one into the other.
 const MAGIC: [u8; 4] = *b"LZAK";
 const LZ4: u32 = 1;
 const HEAD_BYTES: usize = 24;

@@ -82,7 +82,7 @@ pub(crate) struct Broken<'a> {
     pub segment: &'a Path,
     pub file: &'a dyn DiskFile,
     pub position: u64,
-    /// Where the segment's batches end.
+    /// The position in the file at which the segment's last batch ends.
     pub end: u64,
     /// The Raft index and the first offset that the batch at `position` should have.
     pub from: Next,

@@ -154,7 +154,7 @@ pub enum NoRoom {
 }
 
 impl NoRoom {
-    /// Whether the refused `bytes` would leave at least `percent` of the reserve free.
+    /// Whether writing `bytes` despite this error would leave at least `percent` percent of the reserved space free.
     #[must_use]
     pub const fn leaves_of_reserve(&self, percent: u64, bytes: u64) -> bool {
         matches!(self, Self::Full { free, needed, .. } if *free >= *needed / 100 * percent + bytes)

@@ -170,7 +170,7 @@ impl Batch {
     }
 }
 
-/// Writes a header with its checksum.
+/// Encodes the header of a batch, including the checksum over the header and `body`.
 pub(crate) fn encode_header(
     header: &BatchHeader,
     unsynced: u32,

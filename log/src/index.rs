@@ -285,8 +285,8 @@ impl SegmentIndex {
         self.blocks[..blocks].iter().rev().find(|block| block.begins_batch()).copied()
     }
 
-    /// A large batch is divided into parts that can be read separately. Returns the part that holds `offset`, and the
-    /// first offset of that part; `None` if the batch is not divided.
+    /// Returns the part of a large batch that holds `offset`, and the first offset of that part. A part can be read
+    /// without the rest of its batch. Returns `None` if the batch is not divided into parts.
     pub(crate) fn part_of(&self, offset: Offset) -> Option<(Offset, Part)> {
         let after = self.blocks.partition_point(|block| block.base_offset <= offset);
         let block = self.blocks.get(after.checked_sub(1)?)?;

@@ -20,12 +20,12 @@ use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
 use crate::segment::Segment;
 use crate::sidecar;
 
-/// The maximum number of indexes in the cache. A full cache takes about 10 MiB, because a segment has 64
-/// MiB and its index is about a hundredth of that size.
+/// The maximum number of indexes in the cache. Together they take about 10 MiB, because the index of a 64 MiB segment
+/// is about a hundredth of the segment's size.
 const INDEXES_MAX: usize = 16;
 
-/// The maximum number of outlines in the cache. The outline of a 64 MiB segment takes at most 128 KiB. For comparison,
-/// one day of metrics from 50 containers fills 60 segments in each of two partitions.
+/// The maximum number of outlines in the cache. The outline of a 64 MiB segment takes at most 128 KiB. The limit is
+/// enough for a day of metrics from 50 containers, which fills 60 segments in each of two partitions.
 const OUTLINES_MAX: usize = 96;
 
 /// The most recently used indexes and outlines.
@@ -100,7 +100,8 @@ impl IndexCache {
     }
 
     fn cached_outline(&self, segment: &Segment) -> Option<Arc<Outline>> {
-        // A reader that raced with a truncation may have cached the outline of an earlier segment of this name.
+        // The cached outline may describe the segment as it was before a truncation, if a reader cached it at the same
+        // time. Such an outline is recognized by its different summary, and is not used.
         self.outlines.get(segment).filter(|outline| outline.summary == segment.summary())
     }
 
@@ -109,7 +110,7 @@ impl IndexCache {
         self.indexes.put(segment, index);
     }
 
-    /// Removes the index of a segment that is removed or changed.
+    /// Removes a segment's index and outline from the cache. Called when the segment is deleted or changed.
     pub(crate) fn forget(&self, segment: &Segment) {
         self.indexes.forget(segment);
         self.outlines.forget(segment);

@@ -4,7 +4,7 @@
 //! records. An entry is identified by its Raft index, and a record by its offset in the partition. New batches are
 //! first kept in memory, and then written to the last segment file, usually by the log's writer thread. Batches are
 //! read by index or by offset, from memory or from the files. All calls are synchronous, so no async runtime is needed.
-//! In a simulation the log has no thread; its owner runs the writer (`runner`).
+//! In a simulation the log has no thread, and the code that opened the log runs the writer (see the module `runner`).
 //!
 //! These are the files, with the modules that handle them:
 //!
@@ -26,9 +26,9 @@
 //! `writer` for how batches get to disk and `recovery` for how the log is opened again.
 //!
 //! An acknowledged entry survives a crash, as far as the option [`Fsync`] guarantees it. If the entry is lost
-//! nevertheless, the loss is reported. Offsets have no gaps, except where damage was reported. No offset is assigned
-//! twice unless a truncation removed it. Lost entries can be restored from a copy ([`mend()`]). Raft itself and the
-//! meaning of records are not part of this crate.
+//! nevertheless, the loss is reported. Offsets have no gaps, except where damage was reported. An offset is assigned
+//! again only if a truncation has removed its record. Lost entries can be restored from a copy ([`mend()`]). Raft
+//! itself and the meaning of records are not part of this crate.
 
 mod assemble;
 mod buffer;

@@ -2,8 +2,8 @@
 //!
 //! An append checks its batches, assigns their offsets and positions, makes them readable in memory (the tail), and
 //! queues them for the writer. The append holds one lock (`submit`) during all these steps. So operations enter the
-//! queue in the order in which they changed the state. They are answered in that order too, except those that wait for
-//! a sync in the background. Reading does not take this lock: see `read`.
+//! queue in the order in which they changed the state. Their callbacks are called in that order too, unless an
+//! operation waits for a background sync. Reading does not take this lock: see `read`.
 //!
 //! ```text
 //! Log ─(clones)─ Inner ── submit ── queue ──▶ writer, run by a thread or by the owner
@@ -367,7 +367,7 @@ impl Log {
         self.inner.shared.next_with_topics(from, to, wanted)
     }
 
-    /// Returns an object for repeated searches like those of `next_with_topics`. It caches results between searches.
+    /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
     #[must_use]
     pub fn topic_search<'a>(
         &'a self,
@@ -390,7 +390,7 @@ impl Log {
         self.inner.shared.offset_at_time(from, time_us)
     }
 
-    /// Returns the base offset of an entry; `None` if the log does not hold the entry or the entry is damaged.
+    /// Returns the offset of an entry's first record, or `None` if the entry is damaged or not in the log.
     #[must_use]
     pub fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
         self.inner.shared.offset_of(index)
@@ -404,7 +404,7 @@ impl Log {
         self.inner.shared.topic_counts_before(upto)
     }
 
-    /// Returns the last entry that retention would purge now. It is always the last entry of a sealed segment.
+    /// Returns the entry up to which `retention` requires a purge now. It is always the last entry of a sealed segment.
     #[must_use]
     pub fn expired(&self, retention: &Retention) -> Option<RaftIndex> {
         self.inner.shared.expired(retention)

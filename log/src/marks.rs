@@ -5,10 +5,10 @@
 //! little-endian numbers follow.
 //!
 //! The *hint* is written often, but rarely synced. It holds two things: the commit position, in a format that the log's
-//! caller chooses, and the last entry that the log had acknowledged. The hint names an entry only once that entry is as
-//! durable as the options require. So if the hint names a later entry than the segments hold, acknowledged entries were
-//! lost. But the hint does not reveal every loss, because it may be out of date. When recovery finds a loss, it syncs
-//! the hint before anything else, because the hint may be the only proof of the loss.
+//! caller chooses, and the last entry that the log had acknowledged. An entry is written to the hint only after the
+//! entry is as durable as the log's options require. So if the hint names a later entry than the segments hold,
+//! acknowledged entries were lost. But the hint does not reveal every loss, because it may be out of date. When
+//! recovery finds a loss, it syncs the hint before anything else, because the hint may be the only proof of the loss.
 
 use aklight_common::{Offset, RaftIndex, Term};
 

@@ -1,8 +1,8 @@
 //! Restores entries that a log has lost, from a copy on another broker.
 //!
-//! Opening a log never repairs it: the log skips what cannot be read and reports it. That is right for a single
-//! broker. A broker with peers asks a peer for the entries of each hole and calls [`mend`] on the closed log. A hole
-//! is a range of missing entries. When the log is next opened, no entries are missing.
+//! Opening a log never repairs it: the log skips what cannot be read and reports it. A broker without peers can do no
+//! more than that. A broker with peers asks a peer for the entries of each hole and calls [`mend`] on the closed log. A
+//! hole is a range of missing entries. When the log is next opened, no entries are missing.
 //!
 //! How it works: the log is recovered as when it is opened, but without trusting any index file (sidecar), so that
 //! every hole is found. The given entries must fill holes exactly and match the entries before and after them (see
@@ -15,9 +15,10 @@
 //!     ─▶ remove index files that no longer match ─▶ rename the new files ─▶ sync the folder
 //! ```
 //!
-//! The log is not changed before all new files are written and synced. After a crash, each hole is either unchanged
-//! or completely filled, because a segment changes only by the rename. The index files are removed before the rename,
-//! so that an old index is never used with a new segment file. The copies of damaged bytes stay as evidence.
+//! The log is not changed before all new files are written and synced. After a crash, each hole is either unchanged or
+//! completely filled, because a segment changes only by the rename. The index files are removed before the rename, so
+//! that an old index is never used with a new segment file. The files in which damaged bytes were saved are kept as
+//! evidence.
 //!
 //! **Replaced entries**: this log may hold entries that were never committed, and that a later leader replaced while
 //! this broker was away. If such entries are before or after a hole, they and everything after them are removed. Raft
@@ -27,7 +28,7 @@
 //!
 //! **The end of the log** may be a hole too: entries that this log acknowledged, but that are no longer in its files
 //! ([`OpenReport::lost_end`](crate::OpenReport::lost_end)). A leader of a later term may have replaced them since. So
-//! a hole at the end can be filled by any entries that make the log at least as up to date as the acknowledged end.
+//! any entries can fill a hole at the end, if the last one is at least as up to date as the last acknowledged entry.
 //! As in Raft, the terms are compared first, and then the indexes. After that, this broker may vote again.
 //!
 //! **Damaged bytes between two consecutive entries** are a hole without missing entries. They are removed even if no
@@ -98,8 +99,8 @@ pub enum MendError {
     /// The caller supplied entries for a repair, but these entries are not missing from the log.
     #[error("no hole begins at or after entry {0}: ask the log which entries are missing")]
     NoHole(RaftIndex),
-    /// The first of the entries that another replica supplied for the repair differs from this log's entry at the same
-    /// index. Earlier entries are needed to find where the two logs diverge.
+    /// Another replica supplied entries for the repair, and the first one differs from this log's entry at that index.
+    /// Earlier entries are needed to find where the two logs diverge.
     #[error("entry {0} differs from the entry in the log: give the entries before it too")]
     Differs(RaftIndex),
     /// The given entries leave a part of a hole open, or extend past its end.
@@ -133,7 +134,7 @@ pub enum MendError {
     DoesNotFit {
         /// The index of the entry.
         index: RaftIndex,
-        /// The reason.
+        /// Why the entry does not fit.
         why: String,
     },
 }
@@ -238,8 +239,8 @@ impl Mending<'_> {
         self.put_in_place(&written, gone)
     }
 
-    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns the index of the
-    /// first existing segment that lies entirely after these entries.
+    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns the position in
+    /// `self.found.segments` of the first segment that lies entirely after these entries.
     fn place<'b>(&self, fit: &'b Fit<'_>) -> Result<(Insert<'b>, usize), MendError> {
         let damage = &fit.damage;
         let segments = &self.found.segments;

@@ -21,10 +21,10 @@ pub struct LogOptions {
     /// The maximum length of a segment in bytes. If a batch would make a segment longer, the segment is closed and a
     /// new one is started. A segment that holds only one batch may exceed the limit.
     pub segment_bytes: u64,
-    /// The number of bytes of disk space that are preallocated at a time. Preallocation saves most syncs
-    /// from having to record a new file length. The value 0 turns preallocation off.
+    /// The number of bytes of disk space that are preallocated at a time. With preallocation, most syncs are faster
+    /// because they need not record a new file length. The value 0 turns preallocation off.
     pub preallocate_bytes: u64,
-    /// When to sync.
+    /// When written batches are synced to the disk.
     pub fsync: Fsync,
     /// The maximum number of operations that wait for the writer thread. When the queue is full, the next caller waits.
     pub queue_ops_max: usize,

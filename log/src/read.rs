@@ -1,9 +1,9 @@
 //! Reads batches: the newest ones from memory (the tail), all others from the segment files.
 //!
 //! A read looks up the position of its first batch while it holds the lock of the log's state, and then releases the
-//! lock. Then it reads the file from the start of the index block that holds the batch, with positioned reads. Every
-//! batch is checked again. A reply may be shorter than requested. It is never empty if there is something to read, and
-//! it never continues past damage: the next read reports the damage.
+//! lock. Then it reads the file from the start of the index block that holds the batch, with positioned reads. The
+//! checksum of every batch that is read from a file is verified. The result may be shorter than requested. It is never
+//! empty if there is something to read, and it never continues past damage: the next read reports the damage.
 //!
 //! A truncation may remove the data that is being read. A reader that finds invalid data therefore checks whether the
 //! log was truncated in the meantime. If so, the read starts again. If not, the data is damaged.
@@ -306,7 +306,7 @@ fn next_of(state: &LogState, place: usize) -> Next {
     }
 }
 
-/// Returns the range that is missing between the start of the log and its first segment, if there is one.
+/// If entries are missing between the start of the log and its first segment, returns their range.
 pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Damage> {
     let (mut start, first) = (state.first_next(), next_of(state, 0));
     if state.purged.is_none() {
@@ -375,8 +375,8 @@ impl Walk<'_> {
             if self.is_stale() {
                 return Ok(Walked::Again);
             }
-            // If the segment was not sealed, batches may have been added to it since the read began. The next round of
-            // the read finds them.
+            // If the segment was not sealed, batches may have been added to it since the read began. The caller finds
+            // them when it continues at `next.index`.
             if is_end && (!is_sealed || *behind == next) {
                 return Ok(Walked::On(next.index));
             }

@@ -13,20 +13,20 @@
 //! * Otherwise, the bytes are a write that was never finished and never acknowledged. They are cut off. If they hold
 //!   whole batches, they are copied to a file first.
 //!
-//! Bytes are known to have been durable if another segment follows, if a later batch says so (`unsynced` in `format`),
-//! or if the hint names the expected entry or a later one. The hint is a small file that says how far the log was
-//! acknowledged (see `marks`).
+//! Bytes are known to have been durable in three cases: another segment follows, the header of a later batch says that
+//! they were synced (`unsynced` in `format`), or the hint names the expected entry or a later one. The hint is a small
+//! file that says how far the log was acknowledged (see `marks`).
 //!
 //! A gap between two segments is damage too. Data at the end of the log that is not known to be durable is written
 //! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the system's
 //! memory, and after a failed sync the system may never write it to the disk. If the log's options allow
 //! acknowledgements without a sync, writing the data again may be put off until the log's first sync.
 //!
-//! A loss at the end of the log is worse than a hole in the middle. Raft relies on every acknowledgement of a broker,
-//! because a majority may depend on it. So a broker must not vote for a candidate that lacks entries which the broker
-//! has acknowledged. After a loss, the log therefore still reports the acknowledged position (from the hint) as its
-//! end, and the recovery report lists the entries that are missing before that position. But a leader must have the
-//! entries themselves. So the missing entries must be restored before the broker takes part in an election.
+//! A loss at the end of the log is worse than a hole in the middle. An entry may have been committed only because this
+//! broker acknowledged it. So a broker must not vote for a candidate that lacks entries which the broker has
+//! acknowledged. After a loss, the log therefore still reports the acknowledged position (from the hint) as its end,
+//! and the recovery report lists the entries that are missing before that position. But a leader must have the entries
+//! themselves. So the missing entries must be restored before the broker takes part in an election.
 //!
 //! This module does not repair a damaged log from a peer's copy (see `mend`).
 

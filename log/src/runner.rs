@@ -43,13 +43,13 @@ use crate::writer::{Finished, Op, Syncer, Told, Writer};
 /// It may wake a task, but must not call the log.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// How the writer is run: by its own thread, or by the log's owner.
+/// How the log's writer is run: by its own thread, or step by step by the code that opened the log (the owner).
 pub(crate) enum Runner {
     Thread { seat: Arc<Seat>, running: Mutex<Option<Running>>, id: ThreadId },
     Owner { seat: Arc<Seat>, wake: Wake, queue_ops_max: usize },
 }
 
-/// The writer thread.
+/// The handle of the running writer thread, and the log's folder for error messages.
 pub(crate) struct Running {
     thread: JoinHandle<()>,
     dir: PathBuf,
@@ -92,7 +92,7 @@ impl Runner {
         let seat = Arc::new(Seat::new(writer, lock));
         let of_thread = seat.clone();
         let thread = std::thread::Builder::new()
-            // Linux shows 15 bytes of a thread's name.
+            // The name is short because Linux shows only the first 15 bytes of a thread's name.
             .name("log writer".to_owned())
             .spawn(move || of_thread.run(&queue))?;
         let id = thread.thread().id();
@@ -110,8 +110,8 @@ impl Runner {
         (Self::Owner { seat, wake, queue_ops_max }, driver)
     }
 
-    /// Does an operation in the caller's thread if that needs no waiting. Returns the operation that must still be
-    /// queued, if any. The caller must ensure that no later operation is queued in the meantime.
+    /// Runs an operation in the caller's thread if the writer is idle and the operation is quick. Returns the operation
+    /// that must still be queued, if any. The caller must ensure that no later operation is queued in the meantime.
     pub(crate) fn do_at_once(&self, op: Op) -> Option<Op> {
         match self {
             Self::Thread { seat, .. } => seat.do_at_once(op),
@@ -119,8 +119,8 @@ impl Runner {
         }
     }
 
-    /// Waits until the effect of an operation is visible. The writer signals this by dropping the sender of
-    /// the channel `shown`. The caller may hold a lock, because no callback is called here.
+    /// Waits until readers can see the effect of a queued truncation or purge. The writer signals this by dropping the
+    /// sender of the channel `shown`. The caller may hold a lock, because no callback is called here.
     pub(crate) fn wait_until_shown(&self, shown: &Receiver<()>) {
         match self {
             // No value is ever sent on this channel. `recv` returns when the writer thread drops the sender.

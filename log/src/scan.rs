@@ -168,7 +168,7 @@ impl<'a> Cursor<'a> {
         let wanted = if wanted + rest <= BUFFER_BYTES { wanted + rest } else { wanted };
         let mut buffer = Buffer::new(self.position, wanted.min(left));
         let bytes = buffer.as_mut();
-        // The buffer may already hold the beginning of a batch.
+        // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let kept = self.ahead().len();
         bytes[..kept].copy_from_slice(self.ahead());
         let filled = kept + fill(self.file, &mut bytes[kept..], self.position + kept as u64)?;
@@ -191,7 +191,8 @@ fn fill(file: &dyn DiskFile, bytes: &mut [u8], at: u64) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Returns whether all bytes between `from` and `end` are zeros, as in preallocated space, which may be megabytes long.
+/// Returns whether all bytes between `from` and `end` are zeros, as in preallocated space. The range is read in chunks,
+/// because it may be megabytes long.
 pub(crate) fn is_blank(file: &dyn DiskFile, mut from: u64, end: u64) -> io::Result<bool> {
     let mut chunk = vec![0; READ_CHUNK_BYTES];
     while let Some(data) = file.data_from(from)?.filter(|data| *data < end) {
@@ -230,7 +231,7 @@ pub(crate) struct Found {
     pub next: Next,
     /// The entry index and the offset with which the next batch must begin.
     pub after: Next,
-    /// When this batch was written, up to this many bytes directly before it were not yet synced.
+    /// The number of bytes directly before this batch that may not have been synced when the batch was written.
     pub unsynced: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Checks sealed segments for damage by reading them completely, one per call. The aim is to find damage
+//! Checks sealed segments for damage. Each call of `scrub_next` reads one whole segment. The aim is to find damage
 //! while other replicas still have the data.
 //!
 //! Each segment is evicted from the page cache before it is read, because cached data does not show whether the disk is

@@ -1,7 +1,8 @@
 //! Searches the log's indexes. The searches locate a topic, a time or an entry. They also determine what
 //! a purge would remove, and which entries are too old.
 //!
-//! A search that meets damage does not fail, but returns a lower bound. A later read reports the damage.
+//! A search that meets damage does not fail. It returns an offset that may lie before the wanted record. A later read
+//! reports the damage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ pub struct Times {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_BYTES: usize = 1 << 20;
 
-/// The number of bytes that a short scan reads before it loads an index. Reading them takes about as long as the load.
+/// The number of bytes that a scan reads from a segment before it loads the segment's index, if the scan was begun with
+/// `start_short_scan`. Reading this many bytes takes about as long as loading an index.
 const UNINDEXED_BYTES: u64 = 128 << 10;
 
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
@@ -82,8 +84,9 @@ impl<'a> TopicSearch<'a> {
         Self { only: Some(topic), ..self }
     }
 
-    /// Begins a scan that is expected to be short. Like [`Log::offset_at_time`](crate::Log::offset_at_time), but the
-    /// result may be up to one block too low. To avoid loading an index, the first blocks may all count as matches.
+    /// Returns the offset at which to begin a short scan from the time `time_us`. It may be up to one index block
+    /// before the result of [`Log::offset_at_time`](crate::Log::offset_at_time). To avoid loading an index, `next` may
+    /// then treat the first blocks of the scan as matches, whatever their topics.
     pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
         let start = self.shared.search_time(from, time_us, |_, _| None);
         self.skips_from = self.shared.worth_reading(start).unwrap_or(start);
@@ -230,8 +233,9 @@ impl Shared {
         self.indexes.outline(&*self.disk, segment).ok()?.block_of_time(time_us)
     }
 
-    /// Returns the offset up to which reading from `at` is faster than loading the segment's index. Returns `None`
-    /// unless the cache holds the segment's outline but not its index.
+    /// Returns how far a scan that begins at `at` should read without the segment's index, because loading the index
+    /// would take longer. Returns `None` if the index is already cached, or if the segment's outline (a small version
+    /// of the index) is not cached.
     fn worth_reading(&self, at: Offset) -> Option<Offset> {
         let outline = self.indexes.only_outline(self.segments_from(at).first()?)?;
         let end = outline.block_of_offset(at)?.position + UNINDEXED_BYTES;

@@ -81,7 +81,8 @@ pub(crate) fn sidecar_path(segment: &Path) -> PathBuf {
     segment.with_extension("index")
 }
 
-/// The data about a segment's content: the index if the segment is open, a summary if it is sealed.
+/// What is kept in memory about a segment's batches: the whole index while the segment is open for appends, and only a
+/// summary once it is sealed.
 pub(crate) enum Inside {
     Open(SegmentIndex),
     Sealed(Summary),
@@ -99,7 +100,7 @@ pub(crate) struct Segment {
     file: OnceLock<Arc<dyn DiskFile>>,
     /// The number of bytes that the file takes on disk, if it is compressed.
     compressed_bytes: Option<u64>,
-    /// Whether the segment stays uncompressed, because compression was tried and is not worth trying again.
+    /// Set when an attempt to compress the segment was given up, so that no further attempt is made.
     pub stays_as_it_is: AtomicBool,
     pub inside: RwLock<Inside>,
     /// The known damage, including damage that readers found and that the index does not list.

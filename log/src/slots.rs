@@ -106,9 +106,9 @@ impl Slots {
         Ok(())
     }
 
-    /// Makes the current value durable, unless this process already has. The value is written again before the sync,
-    /// because an earlier process may have failed to sync it. After a failed sync, the operating system treats the
-    /// cached data as written, so another sync alone would do nothing.
+    /// Makes the current value durable, unless this process has already synced it. The value is written again before
+    /// the sync, because an earlier process may have failed to sync it. After a failed sync, the operating system
+    /// treats the cached data as written, so another sync alone would do nothing.
     pub(crate) fn rewrite(&mut self) -> io::Result<()> {
         if self.is_durable {
             return Ok(());

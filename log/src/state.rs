@@ -67,7 +67,8 @@ pub enum Health {
     Failed(String),
 }
 
-/// The last acknowledged entry and, if the log has failed, the reason for the failure.
+/// What the writer reports to other threads: the last acknowledged entry, the reason if the log has failed, and the
+/// Raft vote that was saved last.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     pub flushed: Option<RaftIndex>,
@@ -117,7 +118,8 @@ impl Shared {
             last: state.last,
             start_offset: state.first_readable(),
             end_offset: state.end_offset,
-            // A truncation may have removed entries after `flushed` was read and before `state` was locked.
+            // `flushed` was read before `state` was locked. A truncation in between may have removed that entry, so the
+            // value is limited to the log's last entry.
             flushed: flushed.min(state.last.map(|last| last.1)),
             written: state.written,
             bytes: state.stored_bytes + self.queued_bytes.load(Ordering::Relaxed),
@@ -171,7 +173,7 @@ pub(crate) struct LogState {
     pub hidden: Offset,
     pub last: Option<(Term, RaftIndex)>,
     pub end_offset: Offset,
-    /// Time of the last record.
+    /// The timestamp of the log's last record, in microseconds since the Unix epoch.
     pub last_time_us: u64,
     pub written: Option<RaftIndex>,
     /// The number of bytes that the written batches of all segments take on disk.

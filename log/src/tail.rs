@@ -1,5 +1,5 @@
-//! The tail: the newest batches of a log, kept in memory. It holds the batches that are not yet on disk,
-//! and those that live readers need next.
+//! The tail: the newest batches of a log, kept in memory. It holds the batches that are not yet on disk, and those that
+//! readers at the end of the log need next.
 //!
 //! Invariant: the entries follow one another without a gap, and the tail holds every batch that is not
 //! yet written. So if the tail exceeds its size limit, only written batches are removed, oldest first.

@@ -1,19 +1,18 @@
 //! Checks the files in a log's folder without changing them. This works even while a broker uses the
 //! log.
 //!
-//! [`Entries`] reads every batch of every segment and does not use the index files (the sidecars). For
-//! each entry it returns the data that identifies the entry, or the [`Problem`] that was found instead.
-//! [`verify`] reads to the end and also checks the small files, such as `vote`. To compare several
-//! replicas, read each one and compare entry by entry: an [`Entry`] is small and is identical on every
-//! broker. (The checksum on disk differs between brokers, because it also covers how much was synced
-//! when the batch was written.)
+//! [`Entries`] reads every batch of every segment and does not use the index files (the sidecars). It returns an
+//! `Entry` for each readable entry, and a [`Problem`] for each range that cannot be read. [`verify`] reads to the end
+//! and also checks the small files, such as `vote`. To compare several replicas, read each one and compare entry by
+//! entry: an [`Entry`] is small and is identical on every broker. (The checksum on disk differs between brokers,
+//! because it also covers how much was synced when the batch was written.)
 //!
-//! A running broker may append, truncate and purge during the check. So the file `committed`, which says
-//! how far the log was acknowledged, is read before the folder is listed. Entries that were acknowledged
-//! by then must be intact. A half-written batch after these entries, at the end of the last segment, is
-//! not damage. Before a problem is reported, the files `purged` and `committed` are read again, because
-//! data that was truncated or purged in the meantime is not a problem. [`verify`] repeats the check to
-//! exclude the remaining races. A caller of [`Entries`] must repeat the check itself.
+//! A running broker may append, truncate and purge during the check. So the file `committed`, which says how far the
+//! log was acknowledged, is read before the folder is listed. Entries that were acknowledged by then must be intact. A
+//! half-written batch after these entries, at the end of the last segment, is not damage. Before a problem is reported,
+//! the files `purged` and `committed` are read again, because data that was truncated or purged in the meantime is not
+//! a problem. Concurrent changes can still look like damage, so [`verify`] repeats the check. Code that uses
+//! [`Entries`] directly must repeat it too.
 //!
 //! Invariant: nothing is opened for writing, created, removed or locked. The sidecars are not checked,
 //! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
@@ -50,7 +49,7 @@ const TRIES_MAX: usize = 3;
 pub struct Entry {
     /// The position in the Raft log.
     pub index: RaftIndex,
-    /// Raft term.
+    /// The Raft term in which the entry was created.
     pub term: Term,
     /// What the entry holds, such as records or a command.
     pub kind: BatchKind,

@@ -54,7 +54,7 @@ pub(crate) use syncer::{Syncer, Told};
 /// small enough that the first caller of the group does not wait for much more than its own write.
 const WAVE_BYTES_MAX: u64 = 8 << 20;
 
-/// The state of a log's writer, which does the queued operations.
+/// A log's writer, which takes operations from the queue and performs them on the log's files.
 pub(crate) struct Writer {
     pub shared: Arc<Shared>,
     pub queue: Receiver<Op>,
@@ -77,7 +77,7 @@ pub(crate) struct Writer {
     /// Whether something is written and not yet synced.
     pub is_dirty: bool,
     pub last_sync_us: u64,
-    /// Moving average of the time that a sync takes. `None` before the first sync.
+    /// The moving average of the duration of a sync, in microseconds. `None` before the first sync.
     pub sync_takes_us: Option<u64>,
     /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
     /// in a caller's thread.
@@ -291,7 +291,7 @@ impl Writer {
         }
     }
 
-    /// Writes batches, with one gathered write per segment.
+    /// Writes batches to their segments, with one vectored write (`pwritev`) per segment.
     fn write(&mut self, writes: &[Planned]) -> io::Result<()> {
         for run in writes.chunk_by(|a, b| Arc::ptr_eq(&a.segment, &b.segment)) {
             let Some(first) = run.first() else { continue };
@@ -334,8 +334,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Preallocates space up to `end`, in multiples of `preallocate_bytes`. Does nothing if the disk is
-    /// nearly full, because the remaining space is reserved for operations that reclaim space.
+    /// Preallocates space up to `end`, in multiples of `preallocate_bytes`. Does nothing if the disk is nearly full,
+    /// because the remaining space is needed for work such as compressing a segment.
     fn preallocate(&mut self, end: u64) {
         let step = self.shared.options.preallocate_bytes;
         if end <= self.allocated || step == 0 || self.cannot_preallocate {

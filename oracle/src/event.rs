@@ -20,9 +20,9 @@ pub struct RecordId(pub u64);
 impl RecordId {
     const FOREIGN: u64 = 1 << 63;
 
-    /// Returns an id for a record that no producer of the test harness sent, such as a record of a queue. The id is
-    /// made from a digest of the record's content. The oracle can check only that such a record keeps its content and
-    /// its position.
+    /// Returns an id for a record that the test harness's producers did not send, such as a record of a work queue. The
+    /// id is made from a digest of the record's content. The oracle can check only that such a record keeps its content
+    /// and its position.
     #[must_use]
     pub const fn foreign(digest: u64) -> Self {
         Self(digest | Self::FOREIGN)
@@ -45,9 +45,9 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// The producer and the sequence number of a record that is sent by PRODUCE_ONCE. With this command, a record is stored
-/// only once, even if it is sent again. The oracle does not store the producer and the sequence number, because it
-/// recognizes a repeated record by its [`RecordId`].
+/// The producer id and the sequence number that the command PRODUCE_ONCE sends with a record. The broker uses them to
+/// store the record only once, even if it is sent again. The oracle does not keep them, because it recognizes a
+/// repeated record by its [`RecordId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Once {
     /// The id of the producer.
@@ -56,7 +56,7 @@ pub struct Once {
     pub sequence: u64,
 }
 
-/// The answer that a producer got for a record.
+/// What a producer learned about a record that it sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The record is stored in this partition at this offset.
@@ -109,7 +109,7 @@ pub enum Event {
         /// The time of the event.
         at_us: u64,
     },
-    /// A reader got a record, by FETCH or LAST, or by a subscription that belongs to no persistent consumer.
+    /// A client that is not a persistent consumer received a record, through FETCH, LAST or a subscription.
     Read(Seen),
     /// A persistent consumer is registered, for the first time or again.
     Registered {

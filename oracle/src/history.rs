@@ -1,7 +1,6 @@
 //! The data that all checks (invariants) use: the records that were sent, and the record that was seen at each offset.
 //!
-//! The history also treats a record as seen at an offset when the record is acknowledged, because the
-//! acknowledgement gives that offset.
+//! An acknowledgement names the record's offset, so an acknowledged record counts as seen at that offset.
 
 use std::collections::BTreeMap;
 
@@ -40,9 +39,9 @@ impl SentRecord {
 /// The numbers of records and answers in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Records sent, repeats not counted.
+    /// The number of records that were sent. A record that was sent again counts once.
     pub sent: u64,
-    /// Records acknowledged.
+    /// The number of records that a broker acknowledged.
     pub acked: u64,
     /// The number of answers that say that a record is not stored and never will be.
     pub refused: u64,
@@ -66,13 +65,13 @@ pub struct History {
 }
 
 impl History {
-    /// Returns the counts.
+    /// Returns how many records were sent, answered and read so far.
     #[must_use]
     pub const fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Returns the counts of the queues' messages.
+    /// Returns how many messages of work queues were sent, received and finished so far.
     #[must_use]
     pub const fn queue_counts(&self) -> QueueCounts {
         self.messages.counts

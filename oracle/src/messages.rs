@@ -8,17 +8,18 @@ use std::collections::BTreeMap;
 
 use crate::{QueueEvent, Task};
 
-/// Brokers count timeouts in whole milliseconds, so a timeout may be shorter by this much.
+/// Brokers count visibility timeouts in whole milliseconds, so a timeout may end this many microseconds early.
 const ROUNDING_US: u64 = 1000;
 
 /// The numbers of messages in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QueueCounts {
-    /// Messages sent, repeats not counted.
+    /// The number of messages that were sent. A message that was sent again counts once.
     pub sent: u64,
-    /// Messages for which a DONE was confirmed, in their original queue or in the dead-letter queue.
+    /// The number of messages that a worker finished with a confirmed DONE, in their original queue or in the
+    /// dead-letter queue.
     pub finished: u64,
-    /// Messages that were received as a dead letter.
+    /// The number of messages that a worker received from a dead-letter queue.
     pub dead: u64,
     /// The number of times that a worker received a message.
     pub received: u64,
@@ -34,7 +35,8 @@ pub(crate) struct Delivery {
     pub asked_us: u64,
     /// When the message arrived.
     pub at_us: u64,
-    /// When the worker sent its last confirmed HOLD, or its RECEIVE if no HOLD was confirmed.
+    /// The earliest time at which the current visibility timeout can have begun. This is when the worker sent its last
+    /// confirmed HOLD, which restarts the timeout. Without such a HOLD, it is when the worker sent its RECEIVE.
     extended_us: u64,
     returning_us: Option<u64>,
     /// When the worker first sent a DONE.
@@ -44,8 +46,9 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// Whether this delivery is a later stage of its message than `other`. A dead letter comes after all attempts in
-    /// the original queue. Two copies of a message in one queue cannot be compared.
+    /// Whether the broker must have made this delivery after `other`, a delivery of the same message. A higher attempt
+    /// comes after a lower one, and a dead letter comes after all attempts in the original queue. The result is `false`
+    /// for two copies of the message that have different ids in one queue.
     pub fn follows(&self, other: &Self) -> bool {
         let (this, other) = (self.task, other.task);
         (this.is_dead && !other.is_dead) || (self.is_in(other) && this.attempt > other.attempt)
@@ -80,7 +83,7 @@ impl Message {
         self.deliveries.iter().any(|delivery| delivery.task.is_dead)
     }
 
-    /// Returns the deliveries from the queue to which the message was sent.
+    /// Returns the deliveries from the message's original queue, leaving out those from the dead-letter queue.
     pub fn alive(&self) -> impl Iterator<Item = &Delivery> {
         self.deliveries.iter().filter(|delivery| !delivery.task.is_dead)
     }

@@ -42,13 +42,13 @@ impl Oracle {
         &self.found.violations
     }
 
-    /// Returns the counters of the history so far.
+    /// Returns how many records were sent, answered and read so far.
     #[must_use]
     pub const fn counts(&self) -> Counts {
         self.history.counts()
     }
 
-    /// Returns the counters of the queues' messages so far.
+    /// Returns how many messages of work queues were sent, received and finished so far.
     #[must_use]
     pub const fn queue_counts(&self) -> QueueCounts {
         self.history.queue_counts()

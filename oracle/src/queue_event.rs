@@ -43,7 +43,7 @@ pub enum QueueEvent {
         message: u64,
         /// The number of the queue.
         queue: u16,
-        /// The number of the group, or 0 for none.
+        /// The number of the message's group, or 0 if it has none. The messages of a group are handed out in order.
         group: u32,
         /// The number of attempts after which the queue makes a message a dead letter.
         attempts_max: u32,
@@ -76,28 +76,28 @@ pub enum QueueEvent {
         /// When the worker sent the request.
         asked_us: u64,
     },
-    /// A worker got an OK for a HOLD.
+    /// The broker confirmed a worker's HOLD, which restarts the visibility timeout of a message.
     Extended {
         /// The message.
         task: Task,
         /// When the worker sent the HOLD.
         asked_us: u64,
     },
-    /// A worker is about to send a RETURN.
+    /// A worker is about to send a RETURN, which gives a message back to the queue.
     Returning {
         /// The message.
         task: Task,
         /// The time of the event.
         at_us: u64,
     },
-    /// A worker is about to send a DONE.
+    /// A worker is about to send a DONE, which reports that it has finished a message.
     Finishing {
         /// The message.
         task: Task,
         /// The time of the event.
         at_us: u64,
     },
-    /// A worker got an OK for a DONE.
+    /// The broker confirmed a worker's DONE, so the message is finished.
     Finished {
         /// The message.
         task: Task,

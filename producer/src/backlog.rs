@@ -122,7 +122,7 @@ impl Backlog {
         }
     }
 
-    /// Sets the sender name to `to` in all waiting samples whose sender is `from`.
+    /// Changes the producer id (`sender`) of the waiting samples from `from` to `to`. Other ids are not changed.
     pub fn hand_over(&mut self, from: &str, to: &Arc<str>) {
         for record in self.sending.iter_mut().chain(&mut self.memory) {
             if *record.sender == *from {

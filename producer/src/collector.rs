@@ -8,10 +8,10 @@
 //! `PIPE_BUF` bytes is atomic (pipe(7)). Both ends of the pipe are `O_NONBLOCK`, so a full pipe never
 //! blocks the collector: the sample is dropped and counted.
 //!
-//! No collector outlives its parent. When the parent dies, the kernel kills its children
-//! (`PR_SET_PDEATHSIG`). If the parent dies before a new child has requested this, the child notices
-//! that its parent process has changed, and exits. In addition, a pipe without a reader reports an
-//! error. When a child dies, the parent gets end-of-file on the pipe and receives SIGCHLD.
+//! No collector outlives its parent. When the parent dies, the kernel kills its children (`PR_SET_PDEATHSIG`). If the
+//! parent dies before a new child has set this option, the child notices that its parent process id has changed, and
+//! exits. In addition, a pipe without a reader reports an error. When a child dies, the parent gets end-of-file on the
+//! pipe and receives SIGCHLD.
 //!
 //! Forking copies only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
 //! therefore refuses if the process has more than one thread.
@@ -57,8 +57,8 @@ const SLEEP_MS_MAX: u64 = 60_000;
 /// (pipe(7)).
 const PIPE_READ_BYTES: usize = 64 * 1024;
 
-/// The capacity, in bytes, of the container collector's pipe. This is enough for ten measurements of
-/// fifty running containers, in case a busy machine delays the parent. It is also the largest capacity
+/// The capacity, in bytes, of the pipes of the container collector and the application collector. It is enough for ten
+/// measurements of fifty running containers, in case a busy machine delays the parent. It is also the largest capacity
 /// that an unprivileged process may set (pipe(7)).
 const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
 
@@ -119,7 +119,7 @@ pub struct Plan {
     pub groups: Groups,
     /// The interval between measurements.
     pub interval_us: u64,
-    /// The clock.
+    /// The clock that schedules the measurements and gives their timestamps.
     pub clock: SharedClock,
     /// Which file systems to measure.
     pub disks: Disks,
@@ -297,7 +297,7 @@ fn close_all_but(pipe: &OwnedFd) {
     close(kept + 1, libc::c_uint::MAX);
 }
 
-/// Returns a sample as a line.
+/// Encodes a sample as one line of JSON for the pipe.
 fn line(sample: &Sample) -> Vec<u8> {
     let mut line = sample.to_json().into_bytes();
     line.push(b'\n');

@@ -76,7 +76,7 @@ impl Intake {
         }
     }
 
-    /// Sends the rollups of the current minute before it is over, because no more samples will come.
+    /// Sends the one-minute summaries (rollups) although their minute is not over, because no more samples will come.
     pub fn close_all_rollups(&mut self) {
         for record in self.rollups.take_all() {
             self.outbox.submit(record);

@@ -10,10 +10,10 @@
 //! reconnected. If this process dies before that, the next process sends them.
 //!
 //! Each process sends under a producer id of its own, its sender name ([`crate::sender`]). Samples that an earlier
-//! process left keep that process's name. The link uses one name at a time, and changes to the next when all records
-//! under the current name are answered. If a broker refuses a record because its sequence number is too old, another
-//! process must be using the same sender name. The outbox then sends that sender's records again under a new name, so
-//! that none is lost.
+//! process left on disk are sent under that process's name. The link uses one name at a time, and changes to the next
+//! when all records under the current name are answered. If a broker refuses a record because its sequence number is
+//! too old, another process must be using the same sender name. The outbox then sends that sender's records again under
+//! a new name, so that none is lost.
 //!
 //! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`]. So if a sample is
 //! sent again after a restart, its sequence number is still recent enough for the broker to detect a
@@ -35,8 +35,8 @@ use crate::sample::mark_late;
 use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// How far a sample's sequence number may be ahead of the oldest unanswered sample. Samples that are further ahead are
-/// marked as late and wait. The limit is needed because a broker detects duplicates only among the last
+/// A sample is sent only if its sequence number is less than this far ahead of the oldest unanswered sample. Other
+/// samples are marked as late and wait. The limit is needed because a broker detects duplicates only among the last
 /// `SEQUENCE_WINDOW` numbers. This limit takes about half of that window. The other half ([`SEGMENT_SPAN_MAX`]) is for
 /// samples that are resent from disk after a restart. The limit is high enough to send one measurement of 400
 /// containers at once (about a megabyte).
@@ -172,7 +172,8 @@ impl Outbox {
         }
     }
 
-    /// Handles a new connection to a broker. [`ProducerLink`] has already logged which broker it is.
+    /// Logs the numbers of lost and waiting samples after a broker has been connected. The connection itself is logged
+    /// by [`ProducerLink`].
     fn connected(&mut self) {
         // Samples may have been dropped while there was no connection. Their count is final now, so it is logged.
         let lost = self.backlog.take_lost();

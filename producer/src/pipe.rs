@@ -18,13 +18,13 @@ use tracing::warn;
 use crate::record::{Record, write_line};
 use crate::sample::Sample;
 
-/// The maximum total time, in milliseconds, that one measurement waits for room in the pipe. This is
-/// only a tenth of the usual interval between measurements. So if the parent process stops reading,
-/// samples are dropped, but the next measurement is still on time.
+/// The maximum total time, in milliseconds, that one call of `Lines::write` waits for room in the pipe. This is only a
+/// tenth of the usual interval between measurements. So if the parent process stops reading, samples are dropped, but
+/// the next measurement is still on time.
 const WAIT_MS_MAX: u64 = 100;
 
-/// The maximum number of lines that are kept while the parent process does not read the pipe. A line is at most 4 KiB
-/// long.
+/// The maximum number of events and `info` records that are kept while the parent process does not read the pipe. Each
+/// takes at most 4 KiB.
 const KEPT_MAX: usize = 1024;
 
 /// The lines that wait to be written into the pipe.

@@ -76,7 +76,7 @@ struct Rollup {
     directions: Vec<(&'static str, Gathered)>,
 }
 
-/// The combined values of one field.
+/// The sum, minimum, maximum and number of the values that one field of a sample had during a period.
 #[derive(Debug, Clone, Copy)]
 struct Gathered {
     sum: f64,

@@ -17,7 +17,7 @@ use aklight_common::metrics::number;
 /// The value of a field in a sample.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Bytes and counts.
+    /// A whole number, such as a size in bytes or a count.
     Whole(u64),
     /// Percentages and shares; written with at most two decimals, as `docker stats` shows them.
     Fraction(f64),

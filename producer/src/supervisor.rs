@@ -382,7 +382,7 @@ fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError
     let sender = sender::draw(&settings.id);
     let login = settings.login.clone();
     let config = ClientConfig { login, ..ClientConfig::new(settings.brokers.clone(), &sender) };
-    // The first sequence number given here (1) is never used, because `Outbox` assigns the sequence numbers itself.
+    // The argument 1 is the connection's first sequence number. It is never used, because `Outbox` numbers the records.
     let link = ProducerLink::new(config, 1, clock.clone());
     Ok(Outbox::new(link, &settings.id, sender, Backlog::new(spool)))
 }

@@ -16,7 +16,8 @@ fn groups(lines: Vec<Line>, grouping: &Grouping) -> BTreeMap<Labels, Vec<Line>> 
     groups
 }
 
-/// Returns a series for each group. `function` gets the index of a step, and the group's values at that step.
+/// Groups the series, and combines each group into one series, as `sum by (job)` does. `function` computes one value of
+/// the result from the index of a time step and the group's values at that step.
 pub fn reduce(
     lines: Vec<Line>,
     grouping: &Grouping,
@@ -34,7 +35,8 @@ pub fn reduce(
     groups(lines, grouping).into_iter().map(line).collect()
 }
 
-/// `topk` and `bottomk`. `counts` says for each step how many values of a group are kept.
+/// Evaluates PromQL's `topk` and `bottomk`, which keep the highest or lowest values of each group of series. `counts`
+/// says for each time step how many values are kept.
 pub fn best(lines: Vec<Line>, grouping: &Grouping, counts: &[f64], is_top: bool) -> Vec<Line> {
     let mut all = Vec::new();
     for mut lines in groups(lines, grouping).into_values() {
@@ -50,13 +52,15 @@ pub fn best(lines: Vec<Line>, grouping: &Grouping, counts: &[f64], is_top: bool)
     all
 }
 
-/// Sorts series by their first values. Only the answer to an instant query keeps this order.
+/// Sorts series by their value at the first time step. The order matters only for an instant query (a query at one
+/// time), because the result of a query over a range of times is sorted by labels afterwards.
 pub fn sort(lines: &mut [Line], is_descending: bool) {
     let first = |line: &Line| line.values[0].unwrap_or(f64::NAN);
     lines.sort_by(|a, b| ranking(first(a), first(b), is_descending));
 }
 
-/// `count_values`.
+/// Evaluates PromQL's `count_values`, which counts the series that have each value. In the result, the label `label`
+/// holds the value that was counted.
 pub fn count_values(
     lines: Vec<Line>,
     grouping: &Grouping,

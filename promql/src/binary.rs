@@ -1,7 +1,7 @@
-//! Operators, and the matching of two vectors.
+//! Evaluates binary operators, such as `+`, `>` and `unless`, and pairs the series of two vectors by their labels.
 //!
-//! Series are matched by their labels once. Several series with the same matching labels are an error only if they have
-//! values at the same step, because one may replace another over time.
+//! Series are paired once, not at each time step. Several series on one side may have the same matching labels, because
+//! one may replace another over time. This is an error only if they have values at the same step.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,7 +12,8 @@ use crate::expr::{Binary, Operator};
 use crate::functions::Admit;
 use crate::labels::{Labels, NAME, get, set};
 
-/// The series of a vector that share one set of matching labels. `chosen` says which of them has a value at each step.
+/// The series of one operand that agree in the labels by which the operands are matched. `chosen` says for each time
+/// step which of these series has a value.
 struct Partners<'a> {
     lines: Vec<&'a Line>,
     chosen: Vec<Choice>,
@@ -26,7 +27,8 @@ enum Choice {
 }
 
 impl Binary {
-    /// Computes one value. A comparison that holds returns `kept`.
+    /// Applies the operator to two numbers. A comparison without the modifier `bool` is a filter: it returns `kept` if
+    /// it is true, and `None` otherwise.
     pub fn apply(&self, left: f64, right: f64, kept: f64) -> Option<f64> {
         match self.operator {
             Operator::Arithmetic(function) => Some(function(left, right)),
@@ -43,7 +45,7 @@ impl Binary {
         }
     }
 
-    /// Combines a vector with the value of a scalar at each step.
+    /// Applies the operator to a vector and a scalar, as in `x * 2`. `scalar` holds one value for each time step.
     pub fn with_scalar(
         &self,
         mut lines: Vec<Line>,
@@ -62,7 +64,7 @@ impl Binary {
         lines
     }
 
-    /// Combines two vectors.
+    /// Applies the operator to two vectors, as in `x / y`.
     pub fn of_vectors(
         &self,
         left: Vec<Line>,
@@ -98,7 +100,8 @@ impl Binary {
         all
     }
 
-    /// Keeps the values that have a match in `others` if `wants_partner` is true, and otherwise those without a match.
+    /// Filters the values of `lines`. A value has a partner if a matching series in `others` has a value at the same
+    /// time step. Keeps the values with a partner if `wants_partner` is true, and otherwise those without one.
     fn filter(&self, mut lines: Vec<Line>, others: &[Line], wants_partner: bool) -> Vec<Line> {
         let others = self.partners(others);
         for line in &mut lines {

@@ -3,7 +3,7 @@
 use crate::labels::Labels;
 use crate::matcher::Matcher;
 
-/// The maximum number of steps of a query. It is the limit of Prometheus, which Grafana observes.
+/// The maximum number of time steps in a query. Prometheus has the same limit, and Grafana stays within it.
 const STEPS_MAX: i64 = 11_000;
 
 /// The maximum number of steps of a subquery: two months at the default step.
@@ -33,8 +33,9 @@ pub struct Sample {
     pub ms: i64,
     /// The value.
     pub value: f64,
-    /// The interval in milliseconds if the source returns only one sample per interval, or 0 if it returns every
-    /// sample. A sample with an interval stays valid for longer, and a rate reaches back to the sample before it.
+    /// The source may thin out a series and return only one sample per interval. This is that interval in milliseconds,
+    /// or 0 if the source returns every sample. If it is not 0, the sample counts as the series' value for longer, and
+    /// `rate` may also use the previous sample.
     pub spacing_ms: u32,
     /// Whether this is a staleness marker, which has no value and says that the series has ended.
     pub is_end: bool,
@@ -57,9 +58,9 @@ impl Sample {
 /// The samples that have the same labels.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Series {
-    /// The labels, with the name.
+    /// The labels, including `__name__`, which holds the name of the metric.
     pub labels: Labels,
-    /// The samples. A source may return them in any order. Of several with the same time, the first counts.
+    /// The samples. A source may return them in any order. If several have the same time, the first is used.
     pub samples: Vec<Sample>,
 }
 
@@ -158,7 +159,8 @@ pub struct Selection<'a> {
 
 /// A storage of samples.
 pub trait Source {
-    /// Returns the wanted series. Further samples do no harm. Series with the same labels are joined.
+    /// Returns the series that `selection` asks for. The source may return more samples than were asked for. It may
+    /// also return several series with the same labels, which the evaluator then merges.
     ///
     /// # Errors
     /// The error ends the query.
@@ -185,9 +187,9 @@ pub struct Line {
 /// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryResult {
-    /// A number, as a line without labels.
+    /// A number, represented as a series without labels.
     Scalar(Line),
-    /// An instant vector. Each line has a value.
+    /// An instant vector: a set of series. Each of them has a value at one or more time steps.
     Vector(Vec<Line>),
     /// A range vector, such as `up[5m]`.
     Range(Vec<Series>),

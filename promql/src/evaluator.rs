@@ -16,13 +16,14 @@ use crate::statistics;
 use crate::types::Type;
 use crate::windows::{LOOKBACK_MS, OverTime, Window, seconds, valid_at};
 
-/// The maximum memory of all lines that a query creates. It is enough for 1,000 series of 8,000 steps.
+/// The maximum size in bytes of all series that a query computes. It is enough for 1,000 series of 8,000 time steps.
 const BYTES_MAX: usize = 128 << 20;
 
 /// The approximate memory of a label, besides its name and its value.
 const LABEL_BYTES: usize = 96;
 
-/// The maximum number of samples in all windows of a query. Reading them takes a few seconds.
+/// The maximum number of samples that functions such as `rate` may read in one query, summed over all time steps.
+/// Reading that many takes a few seconds.
 const READS_MAX: usize = 1_000_000_000;
 
 struct Evaluator<'a> {
@@ -31,7 +32,8 @@ struct Evaluator<'a> {
     reads: usize,
 }
 
-/// The series of a range vector, and the end of its window at each step.
+/// An evaluated range vector, such as `x[5m]`. `ends` holds the time at which the range ends for each step of the
+/// query.
 struct Ranges {
     series: Vec<Series>,
     ends: Steps,
@@ -58,7 +60,8 @@ fn unlabelled(values: Vec<f64>) -> Line {
     Line { labels: Labels::new(), values: values.into_iter().map(Some).collect() }
 }
 
-/// Removes the lines without a value, and joins those with the same labels.
+/// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
+/// at the same time step.
 fn distinct(lines: Vec<Line>) -> Result<Vec<Line>, Error> {
     let mut by_labels = BTreeMap::new();
     for (place, line) in lines.into_iter().enumerate() {
@@ -86,7 +89,7 @@ fn distinct(lines: Vec<Line>) -> Result<Vec<Line>, Error> {
 }
 
 impl Evaluator<'_> {
-    /// Counts the memory of a new line.
+    /// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
     fn admit(&mut self, labels: &Labels, steps: Steps) -> Result<(), Error> {
         let labels = labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len());
         self.bytes += labels.sum::<usize>() + steps.count() * size_of::<Option<f64>>();
@@ -185,7 +188,8 @@ impl Evaluator<'_> {
         Ok(Ranges { series, ends, range_ms })
     }
 
-    /// Computes a vector at the multiples of `every_ms` within a span, and returns the results as samples.
+    /// Evaluates the subquery `inner` at each multiple of `every_ms` from `from_ms` to `to_ms`. Returns the results as
+    /// samples.
     fn subquery(
         &mut self,
         inner: &Expr,
@@ -341,7 +345,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns a series that is 1 where `lines` have no value. Its labels are those that the selector `expr` sets with `=`.
+/// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `lines` has a value. The
+/// series gets the labels that the selector `expr` tests with `=`.
 fn absent(expr: &Expr, lines: &[Line], steps: Steps) -> Line {
     let mut labels = Labels::new();
     if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {

@@ -13,13 +13,13 @@ pub enum Expr {
         matchers: Vec<Matcher>,
         offset_ms: i64,
     },
-    /// `x[5m]`.
+    /// A selector with a range, such as `x[5m]`. It yields the raw samples within that range.
     Range {
         matchers: Vec<Matcher>,
         range_ms: i64,
         offset_ms: i64,
     },
-    /// `expression[5m:1m]`.
+    /// A subquery, such as `expression[5m:1m]`. It evaluates `inner` at regular intervals within a range.
     Subquery {
         inner: Box<Expr>,
         range_ms: i64,
@@ -27,7 +27,7 @@ pub enum Expr {
         offset_ms: i64,
     },
     Call(Function, Vec<Expr>),
-    /// The arguments are the parameter, if the aggregation has one, and the vector.
+    /// An aggregation, such as `topk(3, x)`. The list holds its parameter (here 3), if it has one, and then the vector.
     Aggregate(Aggregation, Grouping, Vec<Expr>),
     Binary(Box<Binary>),
 }
@@ -37,14 +37,15 @@ pub enum Aggregation {
     /// Reduces the values of a group to one.
     Reduce(fn(&[f64]) -> f64),
     Quantile,
-    /// `topk`, or `bottomk`.
+    /// Keeps the highest values of a group (`topk`) or, if `is_top` is false, the lowest (`bottomk`).
     Best {
         is_top: bool,
     },
     CountValues,
 }
 
-/// `by (…)` and `on (…)`, or `without (…)` and `ignoring (…)`.
+/// The labels by which series are grouped or matched. `Only` stands for `by (…)` and `on (…)`, which list the labels to
+/// use. `Without` stands for `without (…)` and `ignoring (…)`, which list the labels to leave out.
 #[derive(Debug, Clone)]
 pub enum Grouping {
     Only(Vec<String>),
@@ -62,11 +63,12 @@ pub struct Binary {
     pub many: Option<Many>,
 }
 
-/// `group_left (…)` or `group_right (…)`.
+/// The modifier `group_left (…)` or `group_right (…)` of an operator. It lets many series of one operand match the same
+/// series of the other operand.
 #[derive(Debug)]
 pub struct Many {
     pub is_left: bool,
-    /// The labels that are copied from the other side.
+    /// The labels that each result copies from the "one" side of the many-to-one match.
     pub copied: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The table of all functions, and the implementations of the functions of instant vectors.
+//! Looks up PromQL's functions by name, and implements those that take an instant vector.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,14 @@ impl<T: FnMut(&Labels) -> Result<(), Error>> Admit for T {}
 #[derive(Debug, Clone, Copy)]
 pub enum Function {
     OverTime(OverTime),
-    /// A function of each value and of `scalars` further arguments. It may remove the value.
+    /// A function that is applied to each value separately, such as `abs` or `clamp`. `scalars` is the number of its
+    /// further arguments. If `of` returns `None`, the value is removed.
     Math {
         of: fn(f64, &[f64]) -> Option<f64>,
         scalars: usize,
     },
     Round,
-    /// A part of the date in UTC.
+    /// A function that treats each value as a Unix time and returns a part of its date in UTC, such as `hour`.
     Date(fn(DateTime) -> i16),
     Absent,
     AbsentOverTime,
@@ -90,7 +91,8 @@ impl Function {
         })
     }
 
-    /// Returns the types of the arguments of a call that has `given` arguments, and how many are required.
+    /// Returns the types of the function's parameters, and how many of them are required. `given` is the number of
+    /// arguments in the call. It matters only for `label_join`, which takes any number of labels.
     pub fn arguments(self, given: usize) -> (Vec<Type>, usize) {
         use Type::{Range, Scalar, Text, Vector};
         let types = match self {
@@ -127,7 +129,7 @@ pub fn round(value: f64, unit: f64) -> f64 {
     (value * per_one + 0.5).floor() / per_one
 }
 
-/// Returns a part of the date of a time in Unix seconds.
+/// Converts a Unix time in seconds to a date in UTC, and returns the field that `part` selects, such as the hour.
 pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
     let time = Timestamp::from_second(seconds as i64).ok().filter(|_| seconds.is_finite());
     time.map_or(f64::NAN, |time| part(TimeZone::UTC.to_datetime(time)).into())
@@ -149,7 +151,8 @@ pub fn values_at(lines: &[Line], step: usize) -> impl Iterator<Item = f64> {
     lines.iter().filter_map(move |line| line.values[step])
 }
 
-/// `label_replace`. The texts are the label to set, its new value, the label to read, and the regular expression.
+/// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `texts` holds
+/// the label to set, its new value, the label to read, and the regular expression.
 pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
     let [target, replacement, source, regex] = texts[..] else { return Ok(()) };
     let regex = anchored(regex).map_err(Error::Failed)?;
@@ -163,7 +166,8 @@ pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> R
     })
 }
 
-/// `label_join`. The texts are the label to set, the separator, and the labels to read.
+/// Evaluates PromQL's `label_join`, which joins the values of several labels into one label. `texts` holds the label to
+/// set, the separator, and the labels to read.
 pub fn label_join(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
     let [target, separator, sources @ ..] = texts else { return Ok(()) };
     relabel(lines, target, admit, |labels| {
@@ -196,7 +200,7 @@ fn check_length(bytes: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Fails unless a query can refer to a label of this name.
+/// Checks that a label name has only ASCII letters, digits and underscores, and does not begin with a digit.
 pub fn check_label(name: &str) -> Result<(), Error> {
     let is_valid = name.starts_with(|c: char| !c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -207,7 +211,8 @@ pub fn check_label(name: &str) -> Result<(), Error> {
     }
 }
 
-/// `histogram_quantile`. `shares` has the quantile for each step. Lines without a valid label `le` are ignored.
+/// Evaluates PromQL's `histogram_quantile`. Each input series is a bucket whose upper bound is in the label `le`.
+/// Series without a valid `le` are ignored. `shares` holds the wanted quantile (0 to 1) for each time step.
 pub fn histogram_quantile(shares: &[f64], lines: Vec<Line>) -> Vec<Line> {
     let mut histograms = BTreeMap::<_, Vec<_>>::new();
     for Line { mut labels, values } in lines {

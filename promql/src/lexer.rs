@@ -24,14 +24,15 @@ pub enum Token<'a> {
     /// A name or a keyword.
     Word(&'a str),
     Number(f64),
-    /// Milliseconds.
+    /// A duration such as `5m`, converted to milliseconds.
     Duration(i64),
     Text(String),
     Sign(&'static str),
     End,
 }
 
-/// Returns each token with its position in bytes. The last one is [`Token::End`]. An error has a position too.
+/// Splits a query into tokens, and returns each with its byte position. The last token is [`Token::End`]. An error
+/// consists of a byte position and a message.
 pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
     let (mut tokens, mut rest, mut in_brackets) = (Vec::new(), text, false);
     loop {

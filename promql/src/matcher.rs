@@ -5,11 +5,12 @@ use regex_lite::{Regex, RegexBuilder};
 use crate::labels::{Labels, get};
 
 /// The size limit of a compiled regular expression is this number of bytes plus `REGEX_GROWTH` times the length of its
-/// text. So counted repetitions cannot make a short query expensive.
+/// text. So a repetition such as `a{100000}` cannot make a short query expensive.
 const REGEX_BYTES_MIN: usize = 8 << 10;
 const REGEX_GROWTH: usize = 96;
 
-/// The maximum number of groups in a regular expression. A match takes memory for each group in each state.
+/// The maximum number of groups in a regular expression. The limit saves memory, because matching stores the position
+/// of every group for every state of the compiled expression.
 const GROUPS_MAX: usize = 16;
 
 /// A condition on one label.

@@ -9,14 +9,15 @@ use crate::matcher::Matcher;
 use crate::statistics;
 use crate::types::Type;
 
-/// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. The
-/// longest query of the dashboard "Node Exporter Full" has fewer than 30.
+/// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. For
+/// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.
 const OPERANDS_MAX: usize = 200;
 
-/// The maximum number of conditions on labels in a query. Each may be a regular expression of a megabyte.
+/// The maximum number of label conditions in a query. The limit bounds memory, because each condition may compile to a
+/// regular expression of a megabyte.
 const MATCHERS_MAX: usize = 200;
 
-/// The step of a subquery that does not give a step. It is the default of Prometheus.
+/// The evaluation interval of a subquery that specifies none, as in `x[5m:]`. It is the default of Prometheus.
 const SUBQUERY_MS: i64 = 60_000;
 
 /// The precedence of `^`, which binds more tightly than a sign and groups to the right.
@@ -291,7 +292,7 @@ impl<'a> Parser<'a> {
         Ok(matcher)
     }
 
-    /// Parses the ranges and offsets behind an operand.
+    /// Parses the suffixes that may follow an operand, such as `[5m]` and `offset 1h`.
     fn suffixes(&mut self, mut expr: Expr) -> Result<Expr, Error> {
         loop {
             let at = self.next;

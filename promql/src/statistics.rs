@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-/// Returns the function that `NAME(…)` and `NAME_over_time(…)` apply.
+/// Looks up a statistic by name. For example, `sum` gives the function that both `sum(…)` and `sum_over_time(…)` use.
 pub fn named(name: &str) -> Option<fn(&[f64]) -> f64> {
     Some(match name {
         "sum" => sum,
@@ -28,7 +28,8 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 fn variance(values: &[f64]) -> f64 {
-    // Distances from the first value are exact if all values are equal. Those from a rounded mean are not.
+    // The first value is subtracted from all values, so that equal values give a variance of exactly 0. Subtracting
+    // only the mean would not guarantee this, because the mean is rounded.
     let count = values.len() as f64;
     let distances = || values.iter().map(|value| value - values[0]);
     let mean = distances().sum::<f64>() / count;
@@ -45,7 +46,8 @@ pub fn ranking(a: f64, b: f64, is_descending: bool) -> Ordering {
     if is_descending { ascending(b, a) } else { ascending(-b, -a) }
 }
 
-/// Returns the result of a quantile that is not between 0 and 1.
+/// Returns PromQL's result for an invalid quantile `share`: -Inf below 0, +Inf above 1, and NaN for NaN. Returns `None`
+/// if `share` is valid.
 fn out_of_range(share: f64) -> Option<f64> {
     (!(0.0..=1.0).contains(&share)).then_some(share * f64::INFINITY)
 }
@@ -73,7 +75,8 @@ pub fn histogram_quantile(share: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
         kept.1 += if is_same { next.1 } else { 0.0 };
         is_same
     });
-    // Counts that were not read at the same moment may fall from one bucket to the next.
+    // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
+    // counts were read at different moments, and is then raised.
     for at in 1..buckets.len() {
         if buckets[at].1 < buckets[at - 1].1 {
             buckets[at].1 = buckets[at - 1].1;

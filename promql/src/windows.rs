@@ -1,4 +1,5 @@
-//! Computes a value from the samples of one series before a time: selectors, and the functions of range vectors.
+//! Computes a value from the recent samples of one series. This serves selectors, which take the latest sample, and
+//! functions such as `rate`, which take all samples in a period (a window).
 //!
 //! A window includes both of its ends, as in Prometheus 2.
 
@@ -13,16 +14,16 @@ pub const LOOKBACK_MS: i64 = 300_000;
 pub enum OverTime {
     Statistic(fn(&[f64]) -> f64),
     Quantile,
-    /// `rate`, `increase` and `delta`.
+    /// The change of the value over the whole range: `rate`, `increase` and `delta`.
     Growth {
         is_counter: bool,
         is_per_second: bool,
     },
-    /// `irate` and `idelta`.
+    /// The change between the last two samples: `irate` and `idelta`.
     LastGrowth {
         is_counter: bool,
     },
-    /// Counts the pairs of neighbours for which the function holds.
+    /// Counts the pairs of consecutive samples for which the function returns true: `resets` and `changes`.
     Pairs(fn(f64, f64) -> bool),
     Derivative,
     Prediction,
@@ -43,8 +44,8 @@ pub fn valid_at(samples: &[Sample], ms: i64) -> Option<&Sample> {
     (!last.is_end && ms - last.ms <= LOOKBACK_MS.max(stands_for_ms(last))).then_some(last)
 }
 
-/// Returns how long a sample represents the samples that the source has left out. This is twice the spacing, so that
-/// one returned sample may be missing.
+/// Returns how long a sample stays valid if the source returns only one sample per interval (`spacing_ms`). The result
+/// is two intervals, so that a single missing sample causes no gap.
 fn stands_for_ms(sample: &Sample) -> i64 {
     2 * i64::from(sample.spacing_ms)
 }
@@ -72,8 +73,9 @@ impl<'a> Window<'a> {
         if is_widened {
             return Some(grown / covered * seconds(self.range_ms));
         }
-        // The growth is extrapolated to the ends of the window. If an end is further away than the next sample would
-        // be, the series is taken to begin or end half an interval from its samples. A counter is never below 0.
+        // The growth is extrapolated to both ends of the window. If the gap to an end is clearly longer than the
+        // sampling interval, the series probably begins or ends inside the window, so it is extended by only half an
+        // interval. A counter is not extrapolated back to below 0.
         let interval = covered / (self.samples.len() - 1) as f64;
         let mut before = seconds(first.ms - (self.end_ms - self.range_ms));
         if is_counter && grown > 0.0 && first.value >= 0.0 {
@@ -128,14 +130,14 @@ impl OverTime {
         }
     }
 
-    /// Returns how many samples the function reads, as a measure of its time.
+    /// Estimates the cost of computing the function for a window, as a number of samples read.
     pub fn cost(self, window: &Window<'_>) -> usize {
         // Sorting reads each sample several times.
         window.samples.len() * if matches!(self, Self::Quantile) { 16 } else { 1 }
     }
 
-    /// Computes the function. `parameter` is its scalar argument, if it has one. `now_ms` is the time of the step,
-    /// which differs from the window's end by the offset.
+    /// Computes the function. `parameter` is its scalar argument, if it has one. `now_ms` is the evaluation time. It
+    /// differs from the window's end if the query has an `offset` modifier.
     pub fn of(self, window: &Window<'_>, parameter: f64, now_ms: i64) -> Option<f64> {
         let last = window.samples.last()?;
         let values = || window.samples.iter().map(|it| it.value).collect::<Vec<_>>();

@@ -14,7 +14,8 @@ use crate::message::{Options, Topic, group_of, size};
 use crate::offers::ANSWER_BYTES;
 use crate::table::Table;
 
-/// The messages in a batch that one queue can hand out immediately. Each item is a position in the batch and a size.
+/// The messages in an unwritten batch that one queue can hand out immediately. Each item holds a message's index in the
+/// batch and its size in bytes.
 pub struct Arrivals(VecDeque<(u64, u32)>);
 
 impl Arrivals {

@@ -9,10 +9,11 @@ use aklight_common::queue::DEDUP_MS;
 
 use crate::message::hash;
 
-/// The offset at which a queue was created, and the hash of a deduplication id.
+/// Identifies a deduplication id within a partition. It consists of the offset of the record that created the queue,
+/// which identifies the queue, and the hash of the id.
 type Key = (u64, u128);
 
-/// The first use of a deduplication id: its key, and the time and the id of the message that used it.
+/// The first use of a deduplication id: the key, the time of the use in Unix milliseconds, and the id of the message.
 pub(crate) type Use = (Key, u64, u64);
 
 /// The recent deduplication ids of a partition.

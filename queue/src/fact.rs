@@ -24,7 +24,7 @@ pub enum Fact {
     },
     /// A worker gets messages from the same batch as this record. Their ids were not known when the batch was built.
     TakeNew {
-        /// The messages. Each id is replaced by the distance from the message to this record, counted in offsets.
+        /// The messages. In place of an id, each item holds how many offsets before this record its first message is.
         before: Vec<Ids>,
         /// The visibility timeout.
         hold_ms: u32,
@@ -48,8 +48,8 @@ pub enum Fact {
         messages: Vec<Receipt>,
         /// The timeout, counted from now.
         hold_ms: u32,
-        /// Whether a receipt from an earlier attempt is accepted too, as in SQS. Such a receipt cannot shorten a
-        /// timeout.
+        /// Whether a worker may also use its receipt from an earlier delivery of the message, as SQS allows. Such a
+        /// receipt cannot shorten the timeout.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         any_attempt: bool,
     },
@@ -73,7 +73,8 @@ pub enum Fact {
     Settings {
         /// The new settings.
         settings: Settings,
-        /// The offset of the record that gave the queue its present settings, or `None` to create the queue.
+        /// The offset of the record that set the queue's present settings, or `None` to create the queue. The fact is
+        /// ignored if another record has changed the settings since.
         after: Option<u64>,
     },
     /// All messages before this record are removed.

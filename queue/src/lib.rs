@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Every replica of a partition passes its committed records to a [`Table`]. A record is a message, a state change (a
-//! [`Fact`]), or a *carried* message: a new copy of an unfinished message whose old record retention is about to
-//! delete. The leader asks the table which facts to write next ([`Offers`], [`Queue::chores`], [`Arrivals`]). These
-//! queries do not change the state; only committed records change it.
+//! [`Fact`]), or a *carried* message: a new copy of an unfinished message, made because retention is about to delete
+//! the old record. The leader asks the table which facts to write next ([`Offers`], [`Queue::chores`], [`Arrivals`]).
+//! These queries do not change the state; only committed records change it.
 //!
 //! Timers are the only part of the state that is not replicated. Each replica runs them on its own monotonic clock, and
 //! only the leader's timers have an effect.

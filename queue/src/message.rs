@@ -5,8 +5,8 @@ use aklight_common::queue::{
 };
 use aklight_common::record::{Extras, ExtrasBuf, Record};
 
-/// The number of bytes that are added to a message's key, payload and headers to get its size. They cover the framing
-/// of the record, including the two headers that a carried copy gets (see [`Topic::Carried`]).
+/// A message's size is counted as its key, payload and headers plus this many bytes. These bytes cover the framing of
+/// the record, including the two headers that a carried copy gets (see [`Topic::Carried`]).
 const OVERHEAD_BYTES: usize = 64;
 
 /// The first header of a record in [`Topic::Carried`]: the id of the message.
@@ -136,7 +136,8 @@ pub fn original(record: &Record<'_>) -> Option<(u64, ExtrasBuf)> {
     Some((sent_us, rebuild(record.extras, headers)))
 }
 
-/// Returns the headers for a message that moves to another queue: its headers without a leading `$`, and then `added`.
+/// Returns the headers for a message that moves to another queue. Headers whose names begin with `$` are dropped, and
+/// the headers in `added` are appended.
 #[must_use]
 pub fn moved_headers(extras: Extras<'_>, added: &[(&str, String)]) -> ExtrasBuf {
     let attributes = extras.headers().filter(|(name, _)| !name.starts_with('$'));

@@ -22,7 +22,8 @@ pub struct Offers<'a> {
     runs: &'a Runs,
     now: Moment,
     ready: btree_set::Iter<'a, u64>,
-    /// The id of the next run to pick from, and the number of its messages that are already picked.
+    /// Where picking continues: the id of a run (consecutive messages in the same state), and the number of its
+    /// messages that are already picked.
     next: Option<(u64, u32)>,
     /// How many more messages may be handed out before workers hold `IN_HAND_MAX` messages.
     room: u64,
@@ -55,7 +56,7 @@ impl Picked {
 }
 
 impl<'a> Offers<'a> {
-    /// Begins with the oldest message of a queue.
+    /// Prepares to pick messages from `queue` for workers, starting with the oldest message.
     #[must_use]
     pub fn new(queue: &'a Queue, now: Moment) -> Self {
         let runs = &queue.runs;

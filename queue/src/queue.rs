@@ -14,7 +14,8 @@ use crate::message::{Options, group_of, size};
 use crate::run::{Each, MessageState, Moment, Move, Run, Turn, size_class};
 use crate::runs::{Limits, Runs};
 
-/// The maximum number of runs of messages in one fact that the leader generates. Further runs go into the next fact.
+/// The leader puts at most this many runs (consecutive messages in the same state) into one state record (`Fact`).
+/// Further runs go into the next record.
 const RUNS_MAX: usize = 4096;
 
 const TIMED_OUT: &str = "the visibility timeout passed";
@@ -49,11 +50,11 @@ pub(crate) struct SavedQueue<R>(QueueName, Vec<u8>, Head, Histories, Vec<(u64, R
 /// A range of messages with consecutive ids, and the location of their records in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
-    /// The ids, and the number of attempts so far, which may be 0.
+    /// The ids of the messages, and the number of delivery attempts so far, which may be 0.
     pub receipt: Receipt,
     /// The offset of the first record.
     pub at: u64,
-    /// The time of the first attempt in Unix milliseconds, or 0.
+    /// The time of the first delivery attempt in Unix milliseconds, or 0 if there has been none.
     pub first_taken_ms: u64,
     /// The details of the move, if the messages are moving to another queue.
     pub moving: Option<Arc<Move>>,
@@ -217,8 +218,9 @@ impl Queue {
     }
 
     fn take(&mut self, taken: Receipt, hold_ms: u32, time_ms: u64, now: Moment) {
-        // A `take` can repeat the attempt number of the previous `take`, if the leader stopped waiting for that
-        // record's commit. Only the later `take` delivers the messages to a worker, so its timeout applies.
+        // Two `take` records can have the same attempt number. This happens if the leader gave up waiting for the
+        // commit of the first one. Only the second record then delivers the messages to a worker, so its timeout
+        // applies.
         let test = |e: &Each| e.attempts < taken.attempt && !e.is_moving() || holds(taken)(e);
         self.change(taken.ids(), test, now, |this, ids, each| {
             if each.is_in_hand() && each.attempts < taken.attempt {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// A run grows only while it has fewer bytes than this, so that its size fits into a `u32`.
 const JOINED_BYTES_MAX: u32 = 1 << 30;
 
-/// Messages below this size may share a run, whatever their sizes are.
+/// All messages below this size in bytes are in one size class, so they may share a run (see `size_class`).
 const SMALL_BYTES: u32 = 1 << 10;
 
 /// Returns the size class of a message. Only messages of one class share a run. The reason is that the size of a part

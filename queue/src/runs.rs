@@ -13,7 +13,8 @@ use aklight_common::queue::Counts;
 
 use crate::run::{Each, MessageState, Moment, Run, Turn};
 
-/// The settings of a queue that decide in which indexes a run belongs.
+/// A queue's limits on delivery attempts and on the age of messages. They decide in which indexes of `Runs` a run of
+/// messages is listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Limits {
     pub attempts: Option<u32>,
@@ -46,13 +47,13 @@ pub(crate) struct Runs {
     pub by_id: BTreeMap<u64, Run>,
     pub limits: Limits,
     pub ready: BTreeSet<u64>,
-    /// The runs that must become dead letters.
+    /// The runs whose messages have used up their delivery attempts, and must move to the dead-letter queue.
     pub spent: BTreeSet<u64>,
     /// The runs that are moving to another queue, ordered by sequence number.
     pub moving: BTreeSet<(u64, u64)>,
-    /// The runs that have a timer, by monotonic time.
+    /// The runs with a pending delay or visibility timeout, ordered by the monotonic time at which it ends.
     pub timers: BTreeSet<(u64, u64)>,
-    /// The runs that can expire, by log time.
+    /// The runs with a time to live, ordered by the time (`Moment::log_ms`) at which they expire.
     pub expiries: BTreeSet<(u64, u64)>,
     groups: BTreeSet<(u64, u64)>,
     /// The number of messages in each state. The fields `sent` and `done` are not used.
@@ -145,7 +146,8 @@ impl Runs {
         Some(run)
     }
 
-    /// Adds a run to the indexes that do not depend on other runs, or removes it from them.
+    /// Adds a run to the indexes `timers`, `moving`, `spent` and `expiries` as needed, or removes it from them. The
+    /// caller updates `ready` and `groups`.
     fn index(&mut self, id: u64, each: &Each, is_added: bool) {
         fn set<T: Ord>(index: &mut BTreeSet<T>, key: T, is_added: bool) {
             let _ = if is_added { index.insert(key) } else { index.remove(&key) };

@@ -33,7 +33,7 @@ const DEDUP_BYTES: usize = 36;
 pub struct Table {
     queues: BTreeMap<QueueName, Queue>,
     dedup: Dedup,
-    /// The offset after the last record of a queue that was applied.
+    /// The offset after the last applied record. Only records in the topics of queues advance it.
     end: u64,
 }
 
@@ -163,7 +163,8 @@ impl Table {
                 + queue.histories.bytes
                 + queue.settings().labels_bytes()
         };
-        // Expired ids are not counted. Only a new record removes them, so they could otherwise block sending for ever.
+        // Expired deduplication ids are not counted. Only a new record removes them, so counting them could block
+        // sending for ever.
         let ids = self.dedup.recent(now.log_ms);
         self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
     }

@@ -62,8 +62,8 @@ impl Changes {
     }
 
     /// Asks one of the brokers to make a change to the cluster. `frail` is the broker, if any, whose disk the
-    /// simulation damages. If `frail` is set, no second disk may lose its records. In that case only `frail` can be
-    /// replaced, and a broker is removed only if at least three remain.
+    /// simulation damages. If `frail` is set, the other brokers must keep their data. So only `frail` can be replaced,
+    /// and a broker is removed only if at least three remain.
     pub fn ask(&mut self, change: Change, frail: Option<u64>, hosts: &mut [Host]) {
         // Changes run one after another, as a careful operator would make them. The exception is moving a leader, which
         // is harmless at any time.

@@ -36,7 +36,8 @@ use crate::network::Net;
 use crate::plants::Plants;
 use crate::trace::Trace;
 
-/// Returns the access through which the simulation itself, and not a simulated client, makes a request.
+/// Returns an anonymous handle to a broker's store. The simulation uses it for its own requests, which do not come from
+/// a simulated client.
 fn somebody(node: &Node) -> Access {
     let attempt =
         Attempt { credential: Credential::None, from: IpAddr::V4(Ipv4Addr::LOCALHOST), action: "" };
@@ -68,8 +69,8 @@ const LIMITS: Limits =
 /// never delete a record, even if its clock is wrong.
 pub const KEEP_US: u64 = 24 * 3600 * 1_000_000;
 
-/// How long brokers keep records in a run with queues, in microseconds. The time is so short that retention deletes the
-/// records of unfinished messages, and that a broker needs a snapshot after a few seconds of downtime.
+/// How long brokers keep records in a run with queues, in microseconds. The short time tests two cases: retention
+/// deletes the records of unfinished messages, and a broker needs a snapshot after a few seconds of downtime.
 pub const KEEP_BRIEFLY_US: u64 = 1_000_000;
 
 /// How long a broker that failed to start waits before the next attempt, in microseconds.

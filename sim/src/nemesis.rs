@@ -62,8 +62,8 @@ const KINDS: [Kind; 21] = [
     Kind::ReplaceBroker,
 ];
 
-/// The choices for the maximum error of a wrongly set clock, in microseconds: five minutes, two hours, ten days, thirty
-/// years.
+/// A clock fault picks one of these limits, and sets a clock wrong by at most that many microseconds. The limits are
+/// five minutes, two hours, ten days and thirty years.
 const CLOCK_ERRORS_US: [u64; 4] =
     [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
 

@@ -24,8 +24,9 @@ pub fn has_take(bytes: &[u8]) -> bool {
     bytes.windows(TAKE.len()).any(|window| window == TAKE)
 }
 
-/// Returns a copy of a forwarded batch in which messages that move between queues have a different producer id. The
-/// letter `mark` replaces a digit of the id. The batch begins with its checksum (`store/src/partition/passing.rs`).
+/// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
+/// queues. The letter `mark` replaces a digit of the id. The batch begins with its checksum
+/// (`store/src/partition/passing.rs`).
 #[must_use]
 pub fn with_other_mover(batch: &Bytes, mark: u8) -> Bytes {
     let mut bytes = batch.to_vec();

@@ -90,7 +90,7 @@ pub struct Report {
     pub troubles: Troubles,
     /// The number of successful changes to the cluster, such as adding a broker or moving a leader.
     pub changes: u64,
-    /// The number of Raft terms that had a leader, over all partitions and the metadata.
+    /// The number of Raft terms that had a leader, summed over all partitions and the metadata.
     pub elections: u64,
 }
 
@@ -164,8 +164,8 @@ impl World {
         if self.has_queues && !self.start_queues(&stage, &progress)? {
             return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
         }
-        // Kafka and MQTT clients need a higher format level of the cluster. It is raised before the faults begin,
-        // because that needs every broker, and a fault may add a broker that never starts.
+        // Kafka and MQTT clients need a newer version of the cluster's data format. The upgrade is done before the
+        // faults begin, because it needs every broker, and a fault may add a broker that never starts.
         while self.has_doors && self.ask(async |access| access.allow_states().await)?.is_none() {
             if self.now_us() > FORM_US_MAX {
                 return Ok(self.report(vec!["the format level did not rise in time".to_owned()]));

@@ -39,8 +39,8 @@ pub fn is_ours(name: &str) -> bool {
     begins || matches!(name, "lock" | "lost+found")
 }
 
-/// Returns whether the folder belongs to a broker whose cluster has other brokers. Returns false if the folder cannot
-/// be read.
+/// Returns whether the data folder `dir` belongs to a cluster of more than one broker. Returns false if the folder
+/// cannot be read.
 #[must_use]
 pub fn has_others(disk: &dyn Disk, dir: &Path) -> bool {
     let bytes = read(disk, &dir.join(IDENTITY)).unwrap_or_default();
@@ -55,7 +55,7 @@ pub enum DataDirError {
     InUse {
         /// The folder.
         dir: PathBuf,
-        /// The process that uses the folder, if known.
+        /// The text ` (process ID)` for the error message, or empty if the process is not known.
         holder: String,
     },
     /// The folder belongs to another broker of the cluster.

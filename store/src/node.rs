@@ -67,7 +67,7 @@ const TELL_EVERY: u32 = 50;
 pub type OpenLog =
     Arc<dyn Fn(&Path, LogOptions) -> Result<(Log, OpenReport), OpenError> + Send + Sync>;
 
-/// The clock, disk, network and gate that a node uses.
+/// What a node gets from outside: the clock, the disk, the network, and the gate that checks clients' credentials.
 #[derive(Clone)]
 pub struct Environment {
     /// The clock.
@@ -78,7 +78,7 @@ pub struct Environment {
     pub open_log: OpenLog,
     /// The transport of messages to other brokers.
     pub transport: Arc<dyn PeerTransport>,
-    /// The gate that admits clients. The node gives the gate the accounts, and stores the gate's audit log.
+    /// Checks the credentials of clients. The node supplies it with the accounts, and stores its audit log.
     pub gate: Arc<Gate>,
 }
 
@@ -189,7 +189,7 @@ impl Node {
         })
     }
 
-    /// Returns the store that connections and HTTP use.
+    /// Returns the store, through which the protocol servers read and write the broker's data.
     #[must_use]
     pub fn store(&self) -> &Arc<Store> {
         &self.store
@@ -264,8 +264,8 @@ impl Foundation<'_> {
         Ok((sessions, partitions, own))
     }
 
-    /// Starts a group. Returns `None` if the caller must open the log again, to repair damage that the start has found.
-    /// The first opening can miss damage, because it does not read every segment.
+    /// Starts a Raft group on `log`. Returns `None` if the start finds damage that the opening of the log has missed,
+    /// because opening does not read every segment. The caller must then open the log again, to repair it.
     async fn start(
         &self,
         id: GroupId,

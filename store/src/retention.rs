@@ -270,7 +270,8 @@ async fn apply(
     Ok(())
 }
 
-/// Asks the leader to copy the unfinished messages before `below` to the log's end. Returns whether none is left.
+/// Asks the leader to copy the queues' unfinished messages before the offset `below` to the end of the log. Returns
+/// true if no such message remains before `below`.
 async fn clear_of_messages(partition: &Partition, below: Offset) -> std::io::Result<bool> {
     let is_clear = || partition.desk.table().iter().all(|q| q.before(below.0, 1).is_empty());
     if is_clear() {

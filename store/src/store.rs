@@ -34,10 +34,11 @@ pub struct Store {
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
-    /// Limits the number of workers that wait for messages at another broker.
+    /// Limits how many queue workers of this broker wait for messages at a leader on another broker.
     pub(crate) far_waits: Semaphore,
     pub(crate) watches: Arc<Watches>,
-    /// The tokens of this broker's connections that may hold a saved state.
+    /// The `Holder::token` of each open connection that may use a client's saved state. If a state names a connection
+    /// of this broker that is not in this set, the state is released.
     pub(crate) holders: Mutex<HashSet<u64>>,
     pub(crate) costly: Costly,
     pub(crate) broker: BrokerId,
@@ -52,7 +53,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Returns the gate, which admits clients.
+    /// Returns the gate, which checks the credentials of clients.
     #[must_use]
     pub const fn gate(&self) -> &Arc<Gate> {
         &self.gate

@@ -25,10 +25,10 @@ use crate::store::{Store, permits};
 /// the partitions' own timeout, so that the caller gets the partition's more precise error message.
 pub const SETTLED_WAIT: Duration = PRODUCE_WAIT.saturating_add(Duration::from_secs(1));
 
-/// The maximum size of a record. The rest of a batch is for the records that are stored together with it.
+/// The maximum size of a record in bytes. It is 4 MiB below the limit for a batch, to leave room for other records.
 const RECORD_BYTES_MAX: usize = aklight_log::BODY_BYTES_MAX - (4 << 20);
 
-/// The beginning of the producer ids with which brokers move messages between queues.
+/// Brokers use producer ids with this prefix when they move messages between queues. Clients may not use such ids.
 pub const MOVER_PREFIX: &str = "$queue.";
 
 /// A batch that was passed to a partition and may not be stored yet.
@@ -69,7 +69,7 @@ impl Ticket {
 /// Gathers records that arrived together into batches.
 pub struct Writer {
     store: Arc<Store>,
-    // The client whose records these are, or `None` for the broker's own.
+    // The client that sent the records, or `None` if the broker itself writes them.
     caller: Option<Caller>,
     // The caller's rights. They are looked up once for the records that arrive together.
     rights: Rights,
@@ -79,7 +79,7 @@ pub struct Writer {
     expected_bytes: usize,
     // The timestamp of the last record. Records that arrived together get consecutive timestamps.
     last_us: Option<u64>,
-    // The queue of the last message among the records that arrived together.
+    // The queue to which the last message was added. It is cached until `hand_in`, to save a lookup for each message.
     queue: Option<Destination>,
 }
 
@@ -214,8 +214,9 @@ impl Writer {
         added
     }
 
-    /// Adds a message that a redrive moves, even if its new queue is full. Otherwise two full queues that move messages
-    /// to each other would wait forever. The old queue frees as much space as the new queue takes.
+    /// Adds a message that a user moves to another queue (a redrive), even if that queue is full. Otherwise two full
+    /// queues that move messages to each other would wait forever. The old queue frees as much space as the new queue
+    /// takes.
     pub(crate) fn add_beyond_limit(
         &mut self,
         to: &QueueName,
@@ -354,14 +355,14 @@ pub fn check_topic_of(caller: &Caller, topic: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Whether these rights allow records in a topic that is not reserved.
+/// Whether `rights` allow writing to `topic`. Does not check whether the topic is reserved for brokers.
 pub fn may_write(rights: &Rights, topic: &str) -> bool {
     // A worker reports its state in a topic that contains its queue's name. The right to work on that queue suffices.
     let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
     rights.may_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| rights.may_work(queue))
 }
 
-/// Checks that a caller may use the sequences of a producer id.
+/// Checks that a caller may send records with sequence numbers under the producer id `id`.
 #[cold]
 pub fn check_producer(caller: &Caller, id: &str) -> Result<(), StoreError> {
     let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
@@ -389,8 +390,8 @@ fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
     if fits { Ok(()) } else { Err(too_long()) }
 }
 
-/// Refuses a record that is too large for a batch, and a record with headers while a broker of the cluster may be too
-/// old to read it. Either would stop the partition.
+/// Refuses a record that is too large for a batch. Also refuses a record with headers as long as some broker of the
+/// cluster may be too old to read headers. Storing either record would stop the partition.
 #[cold]
 fn check_unusual(store: &Store, record: &Record<'_>) -> Result<(), StoreError> {
     if size(record) as usize > RECORD_BYTES_MAX {

@@ -40,9 +40,9 @@ const MIB_MAX: u64 = 1 << 20;
 /// container.
 const MIB_DEFAULT: u64 = 256;
 
-/// The length in seconds of a burst of load, and of the pause after it. The default rules raise an alert when
-/// a limit is exceeded for five seconds. This value is twice as long, so that each burst raises the alert and
-/// each pause resolves it.
+/// The length in seconds of a burst of load, and of the pause after it. The default alert rules raise an alert when a
+/// limit is exceeded for five seconds. This value is twice as long, so that each burst raises the alert and each pause
+/// resolves it.
 const BURST_SECONDS: u64 = 10;
 
 /// How often a run checks whether its time is over. This is also the accuracy of the progress shown.

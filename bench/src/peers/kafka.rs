@@ -17,8 +17,8 @@ const PRODUCE: [u8; 4] = [0, 0, 0, 3];
 const FETCH: [u8; 4] = [0, 1, 0, 4];
 const API_VERSIONS: [u8; 4] = [0, 18, 0, 0];
 
-/// The maximum size of the records in one fetch response, in bytes. It is below the 128 KiB that a connection of the
-/// bench can buffer of an incomplete answer.
+/// The maximum size of the records in one fetch response, in bytes. A response must fit into the 128 KiB buffer in
+/// which the bench keeps an incomplete answer.
 const FETCH_BYTES: i32 = 96 << 10;
 
 /// `HEAD_BYTES` is the size of a record batch's header. The batch's checksum covers the bytes from `CHECKED_FROM` on.
@@ -94,7 +94,7 @@ pub fn greet(wire: &mut Wire) -> anyhow::Result<()> {
     wire.ask(&out, |bytes| Ok(response(bytes).map(<[u8]>::len)))
 }
 
-/// Sends records.
+/// Encodes each record as a Kafka produce request, and parses the responses.
 pub struct Producer {
     load: Arc<Load>,
     share: Share,

@@ -25,7 +25,7 @@ use crate::load::Load;
 use crate::programs::on_path;
 use crate::wire::Wire;
 
-/// The name of the stream.
+/// The name of the JetStream stream that stores all records.
 const STREAM: &str = "BENCH";
 
 /// The first bytes that a client sends. They enable message headers, which the server needs to report a
@@ -33,7 +33,7 @@ const STREAM: &str = "BENCH";
 const HELLO: &[u8] =
     b"CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":true}\r\nPING\r\n";
 
-/// The beginning of JetStream's answer to a stored record.
+/// The prefix of the acknowledgement that JetStream sends when it has stored a record.
 const STORED: &[u8] = b"{\"stream\":";
 
 /// A request is repeated while the cluster has no leader. `ASK_AGAIN` is the pause between attempts, and

@@ -32,7 +32,7 @@ const PACKAGED: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 /// The maximum size of a frame. It equals the size that RabbitMQ proposes.
 const FRAME_BYTES_MAX: u32 = 128 << 10;
 
-/// An unused field of 16 bits, with which several methods begin.
+/// An unused 16-bit field that is the first argument of several AMQP methods (commands).
 const RESERVED: &[u8] = &[0, 0];
 
 /// RabbitMQ with a quorum queue.
@@ -139,7 +139,7 @@ impl Queue for RabbitMq {
     }
 }
 
-/// Sends a method, and waits for its confirmation.
+/// Sends an AMQP method (a command), and waits until the server confirms it.
 fn call(wire: &mut Wire, asked: Method, arguments: &[&[u8]]) -> anyhow::Result<()> {
     let mut request = Vec::new();
     method(&mut request, asked, arguments);
@@ -217,7 +217,8 @@ impl Worker for Consumer {
         call(wire, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH)?.to_be_bytes(), &[0]])
     }
 
-    // Only the first request is sent. From then on, the server pushes a new message for each finished message.
+    // Only the first call sends a request to the server. From then on, the server pushes a new message for each
+    // finished message.
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         if self.requested == 0 {
             method(

@@ -131,7 +131,7 @@ const FOOT: f64 = 30.0;
 /// Draws latency over time on a logarithmic scale, and memory over time on a scale from zero.
 pub fn draw(tail: &Tail) -> String {
     let mut picture = Picture::new(WIDTH, 3.0 * HEIGHT);
-    // From 10 µs to 10 s: six powers of ten.
+    // Maps a latency to a height from 0 to 1. The axis spans six powers of ten, from 10 µs to 10 s.
     let decades = |us: f64| (us.max(10.0).log10() - 1.0) / 6.0;
     let marks = [(10.0, "10 µs"), (1e3, "1 ms"), (1e5, "100 ms"), (1e7, "10 s")];
     let marks = marks.map(|(us, name)| (decades(us), name.to_owned()));

@@ -1,4 +1,4 @@
-//! The rows of the run `queue`: work queues, server-sent events and SQS.
+//! The report rows that `aklight-bench queue` measures: work queues, server-sent events and SQS.
 //!
 //! All servers sync before they acknowledge, except NATS 2.9, which cannot do that.
 
@@ -24,7 +24,7 @@ const MEMORY: &[Goal] = &[
 const SSE: &[Goal] =
     &[goal(OWN, "memory", Target::Figure(134.2)), goal(OWN, "CPU an event", Target::Figure(25.0))];
 
-/// The rows of the run `queue`.
+/// The report rows that the command `aklight-bench queue` measures.
 pub const QUEUE_ROWS: &[Row] = &[
     row(
         "queue-send",

@@ -35,7 +35,7 @@ const KILLS: u64 = 3;
 /// signal may interrupt any step of its work.
 const MOMENT_NS: u64 = 20_000_000;
 
-/// The state of a sent record. Records are indexed by their numbers.
+/// What happened to one sent record: whether it was acknowledged, at which position, and whether it was read back.
 #[derive(Debug, Clone, Copy, Default)]
 struct Fate {
     is_acknowledged: bool,

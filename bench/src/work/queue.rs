@@ -25,14 +25,14 @@ use crate::working::Working;
 /// The maximum number of messages of an AKLight queue that can be received by workers but not yet finished.
 pub const IN_HAND_MAX: u64 = 100_000;
 
-/// The maximum number of waiting messages if each belongs to a different message group. A partition of AKLight accepts
-/// about twice as many.
+/// The maximum number of messages that the bench queues when each has a message group of its own. A partition of
+/// AKLight accepts about twice as many.
 const GROUPS_MAX: u64 = 500_000;
 
 /// The pause before a single message is sent. It lets the worker's request reach the server first, and is not measured.
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// Running servers with an empty queue.
+/// The servers of one measurement, and the work queue that was created on them.
 struct Site<'a> {
     fleet: Fleet<'a>,
     queue: &'a dyn Queue,

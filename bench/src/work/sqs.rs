@@ -49,7 +49,7 @@ struct Message {
     body: String,
 }
 
-/// The answers to the requests of one action, and what they cost.
+/// The answers to all requests of one SQS action, with the elapsed time and the broker's processor time.
 struct Phase {
     answers: Vec<Answer>,
     seconds: f64,

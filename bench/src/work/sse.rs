@@ -28,8 +28,8 @@ use crate::peers::{BATCH, Share};
 /// The size of an event's payload.
 const EVENT_BYTES: usize = 1_000;
 
-/// The number of older records that the client that does not read requests. They must fill its socket buffers, which
-/// hold about 4 MiB by default on Linux.
+/// The number of older records that are sent to the stalled client, which does not read. They must fill its socket
+/// buffers, which hold about 4 MiB by default on Linux.
 const BACKLOG: u64 = 6_000;
 
 /// How long the bench waits for events that are due.
@@ -131,7 +131,7 @@ impl Audience {
             for event in &ready[..count] {
                 clients[usize::try_from(event.data())?].read(buffer, &mut |number| {
                     let sent = number.checked_sub(first).and_then(|at| sent_ns.get(at as usize));
-                    // A record that this call did not send is not counted here. `check` detects such a record.
+                    // Only records sent by this call of `run` are timed. `check` later detects any unexpected record.
                     if let Some(sent) = sent {
                         late.saturating_record(now_ns() - sent);
                     }

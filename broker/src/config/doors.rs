@@ -36,7 +36,7 @@ pub struct DoorConfig {
     pub kafka_advertise: Vec<String>,
     /// The addresses that MQTT clients connect to.
     pub mqtt: Vec<SocketAddr>,
-    /// The longest keep-alive of MQTT 5 in seconds, or 0 if there is no limit.
+    /// The longest keep-alive interval that an MQTT 5 client may use, in seconds, or 0 if there is no limit.
     pub mqtt_keep_alive_max: u16,
 }
 

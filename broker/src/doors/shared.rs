@@ -13,7 +13,7 @@
 //! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch
 //! encodes the lines itself and assigns its own topic ids, so other subscribers do not wait for it.
 //!
-//! Event streams over HTTP have an instance of their own, whose lines are JSON ([`SharedLines::of_events`]).
+//! Event streams over HTTP use a separate `SharedLines`, whose lines are JSON ([`SharedLines::of_events`]).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ const KEPT_BYTES_MAX: usize = 2 << 20;
 /// each make their own copy of a long record.
 const KEPT_EVENTS_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size in bytes of a batch whose lines are cached for event streams. The longest HTTP request fits.
+/// The maximum size in bytes of a batch whose lines are cached for event streams. It is enough for the records of the
+/// largest HTTP request.
 const EVENTS_BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of batches whose lines are cached, even if the batches are small. The limit is low,

@@ -22,7 +22,8 @@ use tokio::time::timeout;
 
 use crate::places::Place;
 
-/// Requests for long answers wait while unread answers have this many bytes. It is enough for sixteen of the longest.
+/// A request that expects a long answer waits until the unread answers and its own fit into this many bytes. That is
+/// enough for sixteen answers of the maximum size.
 const ROOM_BYTES: usize = 64 << 20;
 
 /// The limit for all unread answers. It is far above [`ROOM_BYTES`], because an answer can be longer than expected.
@@ -31,7 +32,8 @@ const BYTES_MAX: usize = 4 * ROOM_BYTES;
 /// A request for an answer up to this length never waits for room. So stalled clients do not delay ordinary workers.
 const SHORT_BYTES: usize = 256 << 10;
 
-/// How long a client may read nothing while another one waits for room. TCP repairs a lost packet in less time.
+/// A client that has read nothing for this long is disconnected if another client is waiting for memory. TCP resends a
+/// lost packet in less time.
 const STALL_MAX: Duration = Duration::from_secs(3);
 
 /// How long a request waits for room. It is longer than [`STALL_MAX`], and shorter than the timeouts of clients.
@@ -51,7 +53,7 @@ pub(super) struct Unread {
 
 #[derive(Default)]
 struct Answers {
-    /// The length of each answer and the slot of its connection, by a serial number.
+    /// Maps the serial number of each unread answer to its length and to the slot of its connection.
     all: BTreeMap<u64, (usize, Arc<Place>)>,
     added: u64,
     bytes: usize,
@@ -147,7 +149,7 @@ impl Share {
         answers.shrink_to(BYTES_MAX, Duration::ZERO);
     }
 
-    /// Returns the same bytes, which keep this share until they are written or dropped.
+    /// Ties this share to `answer`, so that the share is released when the returned bytes are written or dropped.
     pub(super) fn attach(self, answer: Bytes) -> Bytes {
         self.resize(answer.len());
         Bytes::from_owner(Attached { answer, _share: self })

@@ -29,7 +29,8 @@ use crate::sending::{self, Sending};
 /// The first byte of a TLS connection: the content type "handshake" (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// A TLS record with the fatal alert "handshake failure" (RFC 8446, section 6), for a broker without a certificate.
+/// A TLS record with the fatal alert "handshake failure" (RFC 8446, section 6). A broker that has no certificate sends
+/// it to a client that asks for TLS.
 const HANDSHAKE_FAILURE: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The maximum number of bytes that a client may send in a handshake. A browser sends about 2 KiB, or twice as much if
@@ -74,7 +75,7 @@ impl AsyncRead for Rationed {
     }
 }
 
-/// A connection that a door can serve.
+/// An accepted connection that is ready for a protocol's server (door). Its TLS handshake, if any, is complete.
 pub enum Accepted {
     /// The client speaks plain text.
     Plain(TcpStream),
@@ -129,7 +130,8 @@ impl Acceptor {
         Self { configs, is_required }
     }
 
-    /// Whether plain text must be refused. The door does that, because it can say why in its own protocol.
+    /// Whether clients must use TLS. The caller must then refuse plain connections itself, because only the caller can
+    /// explain the refusal in the client's protocol.
     #[must_use]
     pub const fn is_required(&self) -> bool {
         self.is_required
@@ -198,7 +200,7 @@ pub(super) async fn handshake(
             Ok(Accepted::Tls(Box::new(stream)))
         }
         Err((error, limited)) => {
-            // rustls has sent an alert that says why.
+            // rustls has already sent the client a TLS alert with the reason for the failure.
             let (reading, writing) = limited.into_inner();
             drop(writing);
             linger(reading.socket.into_inner()).await;

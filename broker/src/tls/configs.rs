@@ -25,15 +25,15 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, Error, ServerConfig};
 use tokio_util::sync::CancellationToken;
 
-/// The settings for new connections. `Keeper` replaces them when a certificate or a secret changes.
+/// The TLS settings for new connections. `Keeper` replaces them when a certificate or a secret changes.
 pub(super) type SharedConfigs = Arc<RwLock<Configs>>;
 
-/// The settings of all ports.
+/// The TLS settings for all ports of the broker.
 #[derive(Default)]
 pub(super) struct Configs {
-    /// `None` if the broker has no certificate.
+    /// The settings for connections from clients. `None` if the broker has no certificate.
     pub(super) clients: Option<Arc<ServerConfig>>,
-    /// `None` if the broker has no secret.
+    /// The settings for connections between brokers. `None` if the broker has no cluster secret.
     pub(super) peers: Option<PeerConfigs>,
 }
 
@@ -47,7 +47,8 @@ pub(super) struct PeerConfigs {
 }
 
 impl Configs {
-    /// Issues a certificate under `secrets`, and creates the settings. `own` is the certificate of `--tls-cert`.
+    /// Creates the TLS settings. If `secrets` is given, the cluster's certificate authority first issues a certificate
+    /// for `hosts`. `own` is the certificate that the user gave with `--tls-cert`.
     pub(super) fn new(
         secrets: Option<&Secrets>,
         own: Option<Arc<CertifiedKey>>,
@@ -100,7 +101,8 @@ fn without_resumption(mut config: ServerConfig) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Chooses the certificate for a client. A client that asks for [`BROKER_NAME`] trusts the cluster's authority.
+/// Chooses which certificate a client is shown. The user's certificate (`own`) is preferred, unless the client asks for
+/// the server name [`BROKER_NAME`]. Such a client trusts the cluster's authority, so it gets `of_cluster`.
 #[derive(Debug)]
 struct Choice {
     of_cluster: Option<Arc<CertifiedKey>>,
@@ -114,7 +116,8 @@ impl ResolvesServerCert for Choice {
     }
 }
 
-/// A time at which every certificate of a cluster is valid: a day after the beginning of its validity.
+/// A clock for certificate checks that always shows 2 January 1970. Every certificate that a cluster issues is valid at
+/// that time, because its validity begins a day earlier.
 #[derive(Debug)]
 struct FixedTime;
 

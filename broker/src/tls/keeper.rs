@@ -26,7 +26,8 @@ use super::peers::PeerTls;
 /// The pause between two polls. A change takes two polls, so it applies within a second.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// The broker's certificate is renewed when the clock has moved this far, in either direction. It is valid for years.
+/// The broker renews its certificate when the clock differs from the time of issue by more than this, in either
+/// direction. The certificate itself is valid for years.
 const RENEW_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Why a certificate cannot be used. The text names the flag or the file.
@@ -39,7 +40,7 @@ pub struct CertificateError(String);
 pub(crate) struct Sources {
     /// The file of the secret. `None` if the broker has no secret.
     pub(crate) secret_file: Option<PathBuf>,
-    /// `--tls-cert` and `--tls-key`.
+    /// The paths of the user's certificate (`--tls-cert`) and of its private key (`--tls-key`).
     pub(crate) own_files: Option<(PathBuf, PathBuf)>,
     /// The names in the certificate that the broker issues to itself.
     pub(crate) hosts: Vec<String>,
@@ -50,7 +51,7 @@ type OwnPem = (Vec<u8>, Vec<u8>);
 
 /// Notices when the content of a file has changed and is stable.
 struct Watched<T> {
-    /// The content that was last used or reported.
+    /// The last poll result that was acted on: a content that was used, or an error that was reported.
     handled: Result<T, String>,
     /// The result of the last poll.
     seen: Result<T, String>,
@@ -86,7 +87,7 @@ pub(crate) struct Keeper {
 }
 
 impl Keeper {
-    /// Makes the first certificates. The secrets are those of the gate.
+    /// Creates a keeper and sets up the first certificates. The cluster's secrets are taken from `gate`.
     pub(crate) fn new(
         sources: Sources,
         gate: Arc<Gate>,
@@ -115,7 +116,8 @@ impl Keeper {
         Acceptor::new(self.configs.clone(), is_required)
     }
 
-    /// Returns the TLS between brokers, or `None` if the broker has no secret.
+    /// Returns the handle that opens and accepts TLS connections between brokers, or `None` if the broker has no
+    /// secret.
     pub(crate) fn peers(&self, allows_plain: bool) -> Option<PeerTls> {
         let tls = || PeerTls::new(self.configs.clone(), self.gate.clone(), allows_plain);
         self.sources.secret_file.is_some().then(tls)
@@ -194,7 +196,8 @@ impl Sources {
     }
 }
 
-/// The errors of the PEM parser are not passed on, because they may quote a line of the key.
+/// Parses the user's certificate chain and private key. The errors of the PEM parser are not passed on, because they
+/// may quote a line of the key.
 fn parse_own((chain, key): &OwnPem) -> Result<Arc<CertifiedKey>, String> {
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok();
     let chain = (chain.filter(|chain| !chain.is_empty()))

@@ -27,7 +27,8 @@ use tokio_util::sync::CancellationToken;
 use super::acceptor::{Accepted, HANDSHAKE_MAX, begins_with_tls, handshake, refuse};
 use super::configs::{PeerConfigs, SharedConfigs};
 
-/// The error text for a broker that sends plain text. That broker shows it in its errors, even in older releases.
+/// The refusal that is sent to a broker that connects without TLS. The refused broker shows this text in its own
+/// errors, even in older releases, so the text is worded from its point of view.
 const NO_PLAIN: &str =
     "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
 
@@ -51,7 +52,7 @@ pub(crate) enum DialError {
     Io(io::Error),
 }
 
-/// Makes and accepts the connections of a broker that has a secret.
+/// Opens and accepts connections to other brokers. Only a broker that has the cluster's secret uses this type.
 #[derive(Clone)]
 pub struct PeerTls {
     configs: SharedConfigs,
@@ -73,7 +74,8 @@ impl PeerTls {
         self.configs.read().peers.clone().expect("only a broker with a secret has a `PeerTls`")
     }
 
-    /// Admits another broker. Returns `None` for a stranger, whose connection is then closed.
+    /// Accepts a connection from another broker. Returns `None`, and closes the connection, if the other side does not
+    /// prove that it has the cluster's secret. Plain text needs no proof if `allows_plain` is set.
     pub(crate) async fn accept(&self, socket: TcpStream, from: IpAddr) -> Option<Proven<Accepted>> {
         let is_tls = timeout(HANDSHAKE_MAX, begins_with_tls(&socket)).await.ok()?.ok()?;
         let PeerConfigs { server, withdrawn, .. } = self.configs();
@@ -99,7 +101,7 @@ impl PeerTls {
         Some(Proven { stream: accepted.ok()?.with_buffer(), withdrawn })
     }
 
-    /// Records a stranger in the audit log.
+    /// Records in the audit log that a connection from the address `from` was refused.
     fn record(&self, from: IpAddr, why: &str) {
         self.gate.refuse(from, "connect as a broker", &Denial::Unauthorized(why.to_owned()));
     }

@@ -3,8 +3,8 @@
 //! Users ([`users`]) and keys ([`keys`]) have the same rights and limits. This module holds what both commands share.
 //! The broker decides what is allowed, so nothing here checks a right.
 //!
-//! A key or a link is the only thing that a command prints on standard output, so that it can be redirected into a
-//! file. Remarks go to standard error.
+//! A command that prints a key or a login link prints nothing else on standard output, so that the output can be
+//! redirected into a file. Remarks go to standard error.
 
 pub mod keys;
 mod password;
@@ -107,7 +107,7 @@ impl GrantArgs {
     }
 }
 
-/// Returns the path of all accounts of a kind.
+/// Returns the URL path under which the broker lists all users or all keys.
 fn all_of(kind: AccountKind) -> String {
     format!("/auth/{}s", kind.name())
 }

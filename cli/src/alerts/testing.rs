@@ -170,7 +170,7 @@ async fn ask(client: &mut Client, consumers: &[Watcher], by: &str) -> anyhow::Re
     }
 }
 
-/// Returns the newest record of each test message, by the id of the message.
+/// Returns a map from the id of each test message to the newest record about its delivery.
 async fn deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, Value>> {
     let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
     let read = |message: &Message| {

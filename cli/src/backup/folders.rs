@@ -21,7 +21,7 @@ pub const OFFSETS: &str = "offsets";
 /// The maximum depth of a broker's folder below `--dir`.
 const DEPTH_MAX: usize = 2;
 
-/// Returns the paths of the brokers' folders, relative to `dir` and in order.
+/// Returns the paths of the brokers' folders, sorted and relative to `dir`.
 pub fn brokers(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     look(dir, Path::new(""), DEPTH_MAX, &mut found)?;
@@ -59,7 +59,7 @@ pub fn is_running(folder: &Path) -> bool {
     lock.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Returns the names in a folder, in order. Returns an empty list if the folder does not exist.
+/// Returns the sorted names of a folder's entries. Returns an empty list if the folder does not exist.
 pub fn names(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

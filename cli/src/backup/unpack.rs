@@ -206,8 +206,8 @@ fn move_all(
         make(dir, &here)?;
         fs::create_dir_all(&aside)?;
         let is_broker = folder != Path::new(OFFSETS);
-        // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it
-        // belongs to the file system. The secret stays, because no backup holds it.
+        // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it belongs
+        // to the file system. The cluster's secret stays, because no backup holds it.
         let is_replaced = |name: &str| {
             !is_broker
                 || data_dir::is_ours(name)

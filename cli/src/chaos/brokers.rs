@@ -20,7 +20,7 @@ use super::process::Process;
 /// full.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// One broker, whether it runs or not.
+/// A broker of the test cluster. Its process may be running or stopped.
 pub struct Broker {
     /// The broker's id.
     pub id: BrokerId,

@@ -39,7 +39,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// one unanswered PING.
 const TOKEN: &[u8] = b"acks";
 
-/// The highest offset of each partition that a consumer has received.
+/// For each partition, the highest offset that a consumer has received.
 pub type Reached = BTreeMap<PartitionId, Offset>;
 
 /// One persistent consumer. This state is kept from one connection to the next.

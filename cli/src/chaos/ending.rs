@@ -191,8 +191,8 @@ async fn read_copy(
     Ok(())
 }
 
-/// Reads the matching records of a partition, at least up to the end of `offsets`. Returns them, and the offset at
-/// which the reading ended.
+/// Reads the records in the range `offsets` of partition `id` that match `pattern`. The last request may read past the
+/// end of the range. Returns the records, and the offset at which reading ended.
 async fn fetch(
     course: &Course,
     link: &mut Link,

@@ -1,8 +1,8 @@
 //! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients run queries.
 //!
 //! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with
-//! the right answer at once. Each job writes to its client's topic. At the end that topic must hold the rows of all of
-//! the client's jobs once, and no others.
+//! the right answer at once. Each job writes to its client's topic. At the end, that topic must hold each result row of
+//! the client's jobs exactly once, and no other rows.
 
 use std::cell::Cell;
 use std::fs;
@@ -28,7 +28,7 @@ use super::{Chaos, FORMING_MAX, Wishes};
 
 const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
 
-/// How long all processes run before the next kill, and how long a killed process stays down.
+/// `REST_MS` is how long all processes run before the next kill. `AWAY_MS` is how long a killed process stays down.
 const REST_MS: Range<u64> = 1_000..5_000;
 const AWAY_MS: Range<u64> = 0..3_000;
 
@@ -92,7 +92,7 @@ pub async fn run(
     Ok((ExitCode::from(exit), true))
 }
 
-/// Returns two servers and two workers.
+/// Prepares the `aklight-jobs` processes of the test, two servers and two workers, without starting them.
 fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<Process> {
     let work = format!("--work-dir={}", dir.join("work").display());
     let server = ["server", "--listen=127.0.0.1:0", "--brokers", brokers];
@@ -106,7 +106,8 @@ fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<Process> {
 }
 
 impl Run<'_> {
-    /// Returns the exit code, or the first problem.
+    /// Stores the test data, runs the clients while processes are killed, and checks the results. Returns the exit
+    /// code, or the first problem as an error.
     async fn test(&self, processes: &mut [Process], mut rng: SmallRng) -> anyhow::Result<u8> {
         let mut wishes = Wishes::new()?;
         let payloads = self.sales.payloads();
@@ -203,7 +204,7 @@ fn topic(client: &str) -> String {
     format!("chaos/answers/{client}")
 }
 
-/// Fails unless both lists have the same rows equally often.
+/// Fails unless both lists hold the same rows, in any order. Repeated rows must be repeated equally often.
 fn compare(mut found: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<()> {
     found.sort();
     expected.sort();

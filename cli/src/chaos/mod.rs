@@ -18,10 +18,10 @@
 //!
 //! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
 //! [`producers`], [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other
-//! two use [`link`] for their connections. [`queue`] adds a sender and workers, except with `--against`, where their
-//! queue would stay behind. [`watch`] observes the brokers. [`witness`] reports what all of them observe to the oracle
-//! ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits until the repaired cluster
-//! has settled and reads it, and [`story`] prints the events of the run.
+//! two use [`link`] for their connections. [`queue`] adds a sender and workers. It is not used with `--against`,
+//! because its queue would remain in the user's cluster. [`watch`] observes the brokers. [`witness`] reports what all
+//! of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits
+//! until the repaired cluster has settled and reads it, and [`story`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -436,7 +436,7 @@ impl Wishes {
         Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
     }
 
-    /// Waits for the next signal, and returns its exit code.
+    /// Waits for the next signal, and returns the exit code with which the program should then end.
     async fn next(&mut self) -> u8 {
         tokio::select! {
             _ = self.interrupt.recv() => EXIT_INTERRUPTED,

@@ -21,11 +21,11 @@ const END_MAX: Duration = Duration::from_secs(20);
 /// The interval between checks whether a process has ended.
 pub const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// One process, whether it runs or not.
+/// A child process that can be started, killed and started again.
 pub struct Process {
-    /// Its name in the output of the run, such as `broker1`.
+    /// The name of the process in the output of the run, such as `broker1`.
     pub name: String,
-    /// The file for its output.
+    /// The file that receives the standard output and standard error of the process.
     pub said: PathBuf,
     program: Option<PathBuf>,
     args: Vec<String>,
@@ -35,7 +35,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Prepares a process without starting it. If `program` is `None`, it runs this program. Its output goes to `dir`.
+    /// Prepares a process without starting it. If `program` is `None`, the process runs `aklight` itself. Its output
+    /// goes to a file in `dir`.
     pub fn new(dir: &Path, name: String, program: Option<PathBuf>, args: Vec<String>) -> Self {
         let said = dir.join(format!("{name}.log"));
         Self { name, said, program, args, child: None, is_ending: false }

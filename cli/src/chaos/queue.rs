@@ -22,7 +22,7 @@ use super::link::Link;
 use super::producers::fields;
 use super::witness::{SETTLE_MAX_S, number};
 
-/// The number of records that the queue adds in a second, at most: twenty messages, and a few state records for each.
+/// The queue test writes at most this many records a second: twenty messages, and a few state records for each.
 pub const RECORDS_PER_SECOND_MAX: f64 = 80.0;
 
 /// The number of workers of the queue. An additional worker takes the dead letters.
@@ -34,7 +34,8 @@ const GROUPS: u32 = 8;
 /// Every message whose number is a multiple of this is a poison message.
 const POISON_EVERY: u64 = 25;
 
-/// The visibility timeout. It is short, because the end of a run may have to wait for it.
+/// How long a worker may hold a message before another worker gets it (the visibility timeout). The time is short,
+/// because the end of a run may have to wait for it.
 const HOLD_MS: u32 = 1000;
 
 /// The maximum number of messages that a worker receives at once.
@@ -47,7 +48,7 @@ const SLOW_ONCE_IN: u32 = 30;
 const PAUSE_MS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(PAUSE_MS as u64);
 
-/// How long a client waits for an answer. A broker takes at most 5 s.
+/// How long a client waits for an answer. A broker answers within 5 s.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 /// How long workers wait for the last messages after all faults are repaired. It is shorter than the time limit for
@@ -154,9 +155,9 @@ impl Sender {
 
 struct Worker {
     client: Client,
-    /// Whether the worker takes dead letters.
+    /// Whether the worker reads the queue of dead letters, which are the messages that have failed too often.
     is_dead: bool,
-    /// The messages for which no DONE or RETURN has been answered yet.
+    /// The messages that the worker holds. A message is removed when the broker has answered its DONE or RETURN.
     tasks: Vec<Task>,
 }
 

@@ -14,7 +14,7 @@ const STORES: u32 = 10;
 const USERS: u32 = 5_000;
 const CENTS_MAX: u32 = 10_000;
 
-/// About one sale in 200 is at least this large.
+/// The filter query selects the sales of at least this amount, which are about one in 200.
 const CENTS_LARGE: u32 = 9_950;
 
 /// The topic of the sales.
@@ -26,7 +26,7 @@ struct Sale {
     cents: u32,
 }
 
-/// The sales. The id of each is its index.
+/// The generated test data. The id of a sale is its index in the list.
 pub struct Sales(Vec<Sale>);
 
 /// A query, and the lines of its answer as CSV, sorted.

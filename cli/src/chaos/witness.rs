@@ -61,7 +61,7 @@ impl Topics {
     }
 }
 
-/// How a record is sent.
+/// Describes one attempt to send a record, for the report to the oracle.
 #[derive(Debug, Clone, Copy)]
 pub struct Sending {
     /// The id of the connection.
@@ -290,9 +290,9 @@ impl Witness {
         (state.oracle.counts(), state.silence)
     }
 
-    /// Ends the observation, so nothing may be reported afterwards. Returns three values: the errors that
-    /// were reported with [`Witness::wrong`], a list of the violations that the oracle found, and the number
-    /// of violations that were left out of this list.
+    /// Ends the observation. Nothing may be reported afterwards. Returns three values: the errors that were reported
+    /// with [`Witness::wrong`], a list of the violations that the oracle found, and the number of violations that were
+    /// left out of this list.
     pub fn finish(&self) -> (Vec<String>, Vec<Violation>, u64) {
         let mut state = self.state();
         let oracle = std::mem::replace(&mut state.oracle, Oracle::new(LIMITS));

@@ -27,9 +27,10 @@ const DISK_FULL_PERCENT: f64 = 95.0;
 /// The answers of a broker to the requests of `aklight doctor`.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// The answer to `/cluster`.
+    /// The answer to `/cluster`, which lists the brokers and the leaders.
     pub cluster: Value,
-    /// The answer to `/auth/me`, or null if the broker's release does not have this route.
+    /// The answer to `/auth/me`, which tells whether the broker runs with `--insecure`. Null if the request failed, as
+    /// it does with an older broker.
     pub me: Value,
     /// The local time when the broker was asked, in Unix milliseconds.
     pub asked_ms: u64,

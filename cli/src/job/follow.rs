@@ -13,9 +13,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::program::{Beside, ProgramArgs};
 use crate::output::printable;
 
-/// A client for jobs. It holds the connections to the brokers, and the program that runs a job if no server does.
+/// A client for jobs. It connects to the brokers, and starts `aklight-jobs` itself if no jobs server is running.
 pub struct Jobs<'a> {
-    /// The records about jobs.
+    /// Reads and writes the records about jobs, such as orders and statuses.
     pub journal: Journal,
     config: ClientConfig,
     program: &'a ProgramArgs,
@@ -27,8 +27,8 @@ impl<'a> Jobs<'a> {
         Self { journal: Journal { pool: Pool::new(config.clone()) }, config, program }
     }
 
-    /// Starts a child process that runs a job. `order` is the offset and the action of the order to carry out. It is
-    /// `None` for a query, whose result the process writes to `output`.
+    /// Starts a child process that runs a job. `order` names the order that the process must carry out, by its offset
+    /// in the log and its action. It is `None` for a query, whose result the process writes to `output`.
     pub fn beside(
         &self,
         job: &Job,
@@ -104,7 +104,8 @@ impl<'a> Jobs<'a> {
         }
     }
 
-    /// Starts a child process in place of a server. Returns `None` if `aklight-jobs` is not found; the job then waits.
+    /// Starts a child process that runs the job, because no jobs server is running. Returns `None` if `aklight-jobs` is
+    /// not found; the job then waits.
     fn stand_in(
         &self,
         job: &Job,

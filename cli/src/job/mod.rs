@@ -1,7 +1,8 @@
 //! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
 //!
 //! They write orders to the log and read the status from it (`aklight_common::jobs`), so they contain no SQL engine.
-//! `file` reads the description of a job, `follow` waits for its answer, and `program` stands in for a server.
+//! `file` reads the description of a job, `follow` waits for its answer, and `program` runs the job in a child process
+//! if no jobs server is running.
 
 mod file;
 mod follow;
@@ -116,8 +117,8 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 
 /// Sets the end of the job's input to the current end of the log.
 ///
-/// An earlier job with the same description is resumed if it is continuous, or was interrupted while it published its
-/// output. Starting again would write rows to the target twice.
+/// If an earlier job has the same description, it is resumed in two cases: it is continuous, or it was interrupted
+/// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepared(jobs: &Jobs<'_>, job: Job) -> anyhow::Result<Job> {
     let is_same = |Status { job: old, .. }: &Status| {
         (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())

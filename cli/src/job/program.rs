@@ -56,7 +56,7 @@ pub fn current_dir() -> anyhow::Result<PathBuf> {
 pub struct Beside(pub Child);
 
 impl Beside {
-    /// Starts the process. A query writes its result to `output`.
+    /// Starts the process. If the job is a query, the process writes its result to `output`.
     pub fn start(program: &ProgramArgs, job: &Handover, output: Stdio) -> anyhow::Result<Self> {
         let program = program.find()?;
         let mut command = Command::new(&program);

@@ -108,7 +108,7 @@ async fn answer(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Res
         }
     }
     let ended = jobs.beside(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
-    // The process has printed its own error, unless a signal has ended it.
+    // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
     ensure!(ended.code().is_some(), "aklight-jobs has ended before the query: {ended}");
     Ok(if ended.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

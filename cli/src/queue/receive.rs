@@ -1,7 +1,8 @@
 //! `aklight queue receive`: prints the next messages of a queue, and finishes them.
 //!
 //! The messages are finished after all of them are printed. If printing fails, the connection closes, and the broker
-//! returns them to the queue. `--keep` receives over HTTP, because closing a line protocol connection has that effect.
+//! returns them to the queue. With `--keep`, the messages must stay held after the command ends, so they are received
+//! over HTTP instead of the line protocol.
 
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     Ok(client.quit().await?)
 }
 
-/// Returns a message with the field names that it has over HTTP.
+/// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
 fn message_json(task: &OwnedTask) -> Value {
     let attributes = task.extras.get().headers();
     let attributes: Map<_, _> =

@@ -77,7 +77,7 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     let config = args.brokers.config().await?;
     // A test connection fails at once if no broker runs or the login is refused. The producer would keep retrying.
     Client::connect(config.clone()).await?.quit().await?;
-    // Each run uses a new producer id. Otherwise the broker would drop the messages as duplicates of an earlier run's.
+    // Each run uses a new producer id. With an old id, the broker would drop the messages as duplicates.
     let config = ClientConfig { id: format!("cli.{:016x}", rand::random::<u64>()), ..config };
     let producer = Producer::open(config, 1, SystemClock::shared());
     let mut sender = Sender { args, producer, output: Output::new(&args.output), refused: 0 };

@@ -84,7 +84,7 @@ impl Alert {
         self.muted_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0)
     }
 
-    /// Whether the alert is listed.
+    /// Whether the alert appears in the list. An alert that is over stays there for `RECENT_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
         !self.is_over() || now_ms.saturating_sub(self.ts_ms) < RECENT_MS
     }
@@ -136,7 +136,7 @@ pub enum Deed {
     Mute,
     /// Send notifications of the alert again.
     Unmute,
-    /// Adds a rule for a metric.
+    /// Add an alert rule for a metric.
     AddRule,
 }
 

@@ -106,7 +106,7 @@ pub struct App {
     pub by: String,
     /// The current time by the broker's clock.
     pub now_ms: u64,
-    /// How far the broker's clock is ahead of this machine's.
+    /// How far the broker's clock is ahead of this machine's. Negative if the broker's clock is behind.
     ahead_ms: i64,
     time_asked_ms: u64,
     page_asked_ms: u64,
@@ -235,8 +235,8 @@ impl App {
         self.now_ms = own_ms.saturating_add_signed(self.ahead_ms);
     }
 
-    /// Returns the current time to use for a request. For a request about one container, it is the time by the clock of
-    /// the container's machine.
+    /// Returns the current time to use for a request. A request about one container uses the clock of that container's
+    /// machine, because the container's records are stamped by that clock.
     pub fn time_for(&self, ask: &Ask) -> u64 {
         match ask {
             Ask::Everything(key) => {
@@ -437,7 +437,7 @@ impl App {
             }
             (Page::Metrics, _) => {
                 self.metrics.step(steps);
-                // The next tick loads the chart.
+                // Makes the page's request due, so that the next tick loads the chart of the newly selected metric.
                 self.page_asked_ms = 0;
             }
             (Page::Cluster, _) => {}

@@ -52,15 +52,15 @@ pub enum Ask {
     Metrics(Question),
     /// The broker's time.
     Time,
-    /// Stores a user's action on an alert. The fields are the action, the alert's name, and the record to
-    /// store.
+    /// Stores a user's action on an alert. The fields are the action, a text that names the alert or rule for the user,
+    /// and the record to store.
     Act(Deed, String, String),
 }
 
 /// A broker's reply, or the reason why there is none.
 #[derive(Debug)]
 pub enum BrokerAnswer {
-    /// Stored records.
+    /// The stored records that `Ask::Newest` or `Ask::LastMinutes` requested.
     Stored(Vec<Message>),
     /// A container, its samples and events, and its one-minute averages (rollups).
     Everything(Key, Vec<Message>, Vec<Message>),
@@ -74,7 +74,7 @@ pub enum BrokerAnswer {
     Metrics(String, Listing),
     /// The broker's time, in Unix milliseconds.
     Time(u64),
-    /// The broker has stored the user's action on an alert.
+    /// The broker has stored the user's action. The text names the alert or rule for the user.
     Acted(Deed, String),
     /// The request failed, for this reason.
     Failed(Ask, String),
@@ -92,7 +92,7 @@ pub struct Members {
     pub at_ms: u64,
 }
 
-/// The addresses to which requests are sent.
+/// Sends requests to the brokers, over the line protocol or HTTP.
 #[derive(Debug, Clone)]
 pub struct Asker {
     /// The settings of the connections, with the addresses of the brokers.

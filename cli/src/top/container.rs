@@ -55,7 +55,7 @@ impl<T> Newest<T> {
         }
     }
 
-    /// The value.
+    /// Returns the value, or `None` if none has been set.
     pub fn get(&self) -> Option<&T> {
         self.value.as_ref()
     }
@@ -66,7 +66,7 @@ impl<T> Newest<T> {
 pub struct Cpu {
     /// The CPU use, in percent of one CPU.
     pub percent: f64,
-    /// How many CPUs there are.
+    /// The number of available CPUs.
     pub cpus: f64,
     /// The limit of the CPU use, as a number of CPUs; 0 means that there is no limit.
     pub limit_cpus: f64,
@@ -113,8 +113,7 @@ impl Flow {
 pub struct Usage {
     /// When the newest sample arrived.
     pub seen_ms: u64,
-    /// The name of the container's most frequently sampled metric. The field `interval_ms` holds that metric's sampling
-    /// interval.
+    /// The name of the most frequently sampled metric. The field `interval_ms` holds that metric's sampling interval.
     pace: String,
     /// The time of the newest sample of the most frequently sampled metric.
     pace_ts: u64,
@@ -289,11 +288,11 @@ impl ContainerState {
 /// The description of a container.
 #[derive(Debug, Clone, Default)]
 pub struct Info {
-    /// The container's ID, which has twelve digits.
+    /// The container's short ID, which has twelve hexadecimal digits.
     pub id: String,
     /// The image from which the container was created.
     pub image: String,
-    /// When it was started, in Unix milliseconds.
+    /// When the container was started, in Unix milliseconds.
     pub started_ms: u64,
     /// The CPU limit; 0 means none.
     pub limit_cpus: f64,
@@ -446,7 +445,8 @@ impl Container {
         matches!(self.info.get(), Some(None))
     }
 
-    /// Whether the container is shown.
+    /// Whether the container appears in the list. It is hidden if it was removed, or has had no sample for
+    /// `GONE_AFTER_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
         let silent = self.usage.silent_ms(now_ms).unwrap_or(0);
         !self.is_removed() && self.usage.seen_ms > 0 && silent < GONE_AFTER_MS

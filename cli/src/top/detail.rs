@@ -38,7 +38,7 @@ impl Span {
         }
     }
 
-    /// Returns the name that is shown.
+    /// Returns the short label of the span on the screen, such as `5m`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Minutes5 => "5m",

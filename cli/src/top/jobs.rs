@@ -19,9 +19,9 @@ pub enum Server {
 /// All jobs that the user may see, and their server.
 #[derive(Debug)]
 pub struct Jobs {
-    /// The status of each job, by the name in its topic.
+    /// Maps the name of each job to its status. The name is the last level of the status record's topic.
     pub jobs: BTreeMap<String, Status>,
-    /// The server.
+    /// The state of the jobs server.
     pub server: Server,
 }
 
@@ -29,7 +29,8 @@ impl Jobs {
     /// Reads the newest records of `jobs/status/+` and `jobs/server`. Malformed records are left out. `leases` is
     /// `None` if the user may not read `jobs/server`, which holds the server's lease.
     ///
-    /// The lease's expiry is checked once, against `now_ms`. Checked later, a slow reply would make it look expired.
+    /// The lease's expiry is checked only once, against `now_ms`. If it were checked again when the page is drawn, a
+    /// slow reply from the broker would make the lease look expired.
     pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
         let job = |message: &Message| {
             let (_, name) = message.topic.as_str().rsplit_once('/')?;

@@ -1,5 +1,5 @@
-//! The state of the page of other metrics, which are application metrics and the user's custom metrics. This module
-//! handles the search, the selection and key presses. Does no I/O.
+//! The state of the Metrics page, which shows application metrics and the user's custom metrics. This module handles
+//! the search, the selection and key presses. Does no I/O.
 
 use aklight_common::series::{self, Description};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -17,7 +17,8 @@ pub const CHART_MS: u64 = 900_000;
 /// The maximum length of typed text, in bytes.
 const TYPED_MAX: usize = 200;
 
-/// The maximum length of the part of a rule's name that names the metric. The whole name may have 64 bytes.
+/// A new rule's name includes at most this many bytes of the metric's name, because a rule's name is limited to 64
+/// bytes.
 const RULE_BYTES_MAX: usize = 48;
 
 /// The state of the page.
@@ -40,23 +41,23 @@ pub struct Question {
     pub selected: Option<String>,
 }
 
-/// A text that is being typed.
+/// What the user is typing on the Metrics page.
 #[derive(Debug)]
 pub enum Typing {
-    /// The search.
+    /// The user is typing a search. The text is kept in `Question::search`.
     Search,
-    /// The condition of a new rule.
+    /// The user is adding an alert rule for the selected metric. Holds the condition as typed so far, such as `> 90`.
     Limit(String),
 }
 
-/// The matching metrics.
+/// The metrics that match the search, as a broker reported them.
 #[derive(Debug)]
 pub struct Listing {
     /// The first matching metrics, ordered by topic.
     pub rows: Vec<Row>,
     /// The number of matching metrics that are not in `rows`.
     pub left_out: u64,
-    /// The topic that was selected, and its values.
+    /// The data for the chart: the topic that was selected when the request was sent, and its recent values.
     pub chart: Option<(String, Series)>,
 }
 
@@ -65,7 +66,7 @@ pub struct Listing {
 pub struct Row {
     pub topic: String,
     pub name: String,
-    /// The labels as one text.
+    /// The metric's labels, as `name=value` pairs that are separated by spaces.
     pub labels: String,
     pub value: Option<f64>,
     pub unit: String,
@@ -75,16 +76,16 @@ pub struct Row {
 /// An action that the caller of [`Metrics::press`] must carry out.
 #[derive(Debug, PartialEq)]
 pub enum Wish {
-    /// Ask the broker again.
+    /// Request the list of metrics from the broker again.
     Load,
-    /// Store the record of a new rule. The text describes the rule.
+    /// Add an alert rule. Holds a description of the rule for the user, and the record to store in the broker.
     AddRule(String, Value),
     /// Tell the user what is wrong.
     Refuse(&'static str),
 }
 
 impl Question {
-    /// Returns the path of the request for the list.
+    /// Returns the URL path that requests the list of matching metrics from a broker.
     pub fn path(&self) -> String {
         let search = utf8_percent_encode(&self.search, NON_ALPHANUMERIC);
         format!(
@@ -94,7 +95,7 @@ impl Question {
 }
 
 impl Row {
-    /// Returns the path of the request for the chart.
+    /// Returns the URL path that requests this metric's recent values for the chart.
     pub fn chart_path(&self, now_ms: u64) -> String {
         let (topic, from_ms) =
             (utf8_percent_encode(&self.topic, NON_ALPHANUMERIC), now_ms.saturating_sub(CHART_MS));
@@ -112,7 +113,7 @@ impl Row {
 }
 
 impl Listing {
-    /// Reads the answer to [`Question::path`].
+    /// Creates the list from the broker's answer to the request that [`Question::path`] describes.
     pub fn new(answer: &Value) -> Self {
         let row = |record: &Value| {
             let (topic, payload) = (record["topic"].as_str()?, &record["payload"]);
@@ -137,7 +138,7 @@ impl Listing {
         Self { rows, left_out: answer["left_out"].as_u64().unwrap_or_default(), chart: None }
     }
 
-    /// Reads the answer to [`Row::chart_path`].
+    /// Sets the chart from the broker's answer to the request that [`Row::chart_path`] describes.
     pub fn set_chart(&mut self, topic: String, answer: &Value) {
         let mut values = Series::keeping(SAMPLES_MAX);
         let points = answer["series"][0]["points"].as_array().into_iter().flatten();

@@ -12,9 +12,9 @@
 //! a broker), `screen` (the terminal) and `shell` (the event loop).
 //!
 //! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
-//! returns the records of the last minutes, and the subscription delivers all new records. Only queues, other metrics
-//! and details of the cluster are requested over HTTP, such as how far each broker's copy of a log is behind the
-//! leader's. The mouse is not supported, and nothing is stored in files.
+//! returns the records of the last minutes, and the subscription delivers all new records. HTTP is used only for
+//! queues, for application and custom metrics, and for details of the cluster, such as the lag of each replica. The
+//! mouse is not supported, and nothing is stored in files.
 
 mod alert;
 mod app;

@@ -52,7 +52,7 @@ pub enum Way {
 pub struct Model {
     /// The hosts, by the names of their producers.
     pub hosts: BTreeMap<String, Host>,
-    /// Containers.
+    /// The containers, by their producer and name.
     pub containers: BTreeMap<Key, Container>,
     /// Alerts, by their topics.
     pub alerts: BTreeMap<String, Alert>,

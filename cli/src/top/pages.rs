@@ -10,7 +10,7 @@ const PAGE: isize = 15;
 pub enum Page {
     /// The page that lists hosts and containers.
     Containers,
-    /// Alerts.
+    /// The page that lists pending, firing and recently ended alerts.
     Alerts,
     /// The brokers of the cluster.
     Cluster,
@@ -18,7 +18,7 @@ pub enum Page {
     Queues,
     /// Jobs, and their server with its workers.
     Jobs,
-    /// The metrics of applications, and the user's own numbers.
+    /// Application metrics and the user's custom metrics.
     Metrics,
 }
 

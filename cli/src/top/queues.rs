@@ -5,14 +5,14 @@ use aklight_common::worker::{Report, names_in};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A worker that has reported lately.
+/// A queue worker (`aklight work`) that has recently written a status report.
 #[derive(Debug)]
 pub struct Worker {
-    /// The name of its queue.
+    /// The name of the queue that the worker serves.
     pub queue: String,
-    /// Its own name.
+    /// The name of the worker.
     pub name: String,
-    /// Its newest report.
+    /// The worker's newest status report.
     pub report: Report,
 }
 

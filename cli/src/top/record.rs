@@ -155,7 +155,8 @@ impl Payload {
         self.number(field).is_some_and(|number| number != 0.0)
     }
 
-    /// Returns the numbers among the first `most` elements of a list.
+    /// Returns the numbers in an array field. Only the first `most` elements are read, and those that are not numbers
+    /// are skipped.
     pub fn numbers(&self, field: &str, most: usize) -> Vec<f64> {
         let list = self.fields.get(field).and_then(Value::as_array);
         list.into_iter().flatten().take(most).filter_map(Value::as_f64).collect()

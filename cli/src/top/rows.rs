@@ -29,7 +29,7 @@ pub enum Tone {
 pub struct Row<'a> {
     /// The name of the producer and the name of the container.
     pub key: &'a Key,
-    /// The container.
+    /// The container's measurements, state and events.
     pub container: &'a Container,
     /// The container's name.
     pub name: String,

@@ -104,8 +104,7 @@ pub fn hold_back_stops() -> io::Result<()> {
 }
 
 impl Stops {
-    /// Starts a thread that waits for SIGTSTP (Ctrl-Z), which `hold_back_stops` has blocked. The thread ends with the
-    /// process.
+    /// Starts a thread that waits for SIGTSTP, which `hold_back_stops` has blocked. The thread ends with the process.
     pub fn new() -> io::Result<Self> {
         let signals = SigSet::from(Signal::SIGTSTP);
         let held_back = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;

@@ -142,7 +142,7 @@ impl Frames {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
-    /// Returns how long to wait for the next frame.
+    /// Returns how long to wait for the next frame, or `None` if no redraw is scheduled.
     fn wait(&self, now_ms: u64) -> Option<Duration> {
         self.due.map(|due| Duration::from_millis(due.saturating_sub(now_ms)))
     }
@@ -177,7 +177,7 @@ struct Signals {
     woken: Signal,
 }
 
-/// What a signal means.
+/// What a received signal tells the event loop: the program must end with an exit code, or it has been resumed.
 enum Heard {
     End(u8),
     /// The process was stopped and has been continued.

@@ -1,4 +1,5 @@
-//! Gives the producers and the consumer of `aklight up` and `aklight serve` their keys, if the brokers ask for them.
+//! Gives the producers and the consumer of `aklight up` and `aklight serve` their keys, if the brokers require a login
+//! or TLS.
 //!
 //! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeys`]). Command lines contain
 //! only the file names, because every user of the machine can read command lines. The files are rewritten whenever the
@@ -12,7 +13,7 @@ use anyhow::Context;
 use super::text;
 use crate::client_keys::ClientKeys;
 
-/// The files of the secret and of the keys.
+/// Derives the clients' key files from the cluster's secret, and keeps them up to date.
 pub struct Access {
     secret_file: PathBuf,
     keys: ClientKeys,
@@ -25,7 +26,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Describes the files. `dir` is the folder of all data. Nothing is read or written yet.
+    /// Prepares to write the keys into the folder `keys` below `dir`. Nothing is read or written yet.
     pub fn new(secret_file: PathBuf, dir: &Path) -> Self {
         let keys = ClientKeys(dir.join("keys"));
         Self { secret_file, keys, has_jobs: false, written: None, trouble: None }

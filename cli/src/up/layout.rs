@@ -41,7 +41,7 @@ pub struct Layout {
     pub brokers: Vec<Broker>,
     /// A message that explains the number of brokers. It is set only if the number may surprise the user.
     pub remark: Option<String>,
-    /// The address of the page as people type it, if the user has named one.
+    /// The URL at which browsers reach the broker's web page, if the user has given one with `--public-url`.
     pub public_url: Option<String>,
     /// Messages for the user that say at which addresses Kafka and MQTT are served, or why they are not served.
     pub doors: Vec<String>,

@@ -42,7 +42,7 @@ const STAGE_CONSUMERS: u8 = 0;
 const STAGE_PRODUCERS: u8 = 1;
 const STAGE_BROKERS: u8 = 2;
 
-/// The maximum number of workers. Each one can use all processors of the machine.
+/// The maximum number of jobs workers (`--workers`). Each one can use all processors of the machine.
 const WORKERS_MAX: i64 = 32;
 
 /// The arguments of `aklight up`.
@@ -101,8 +101,8 @@ pub struct UpArgs {
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let mut layout = Layout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
-    // The standard Kafka and MQTT ports are the default only with the default client port. So a second cluster on this
-    // machine does not take them from the first.
+    // Kafka and MQTT get their standard ports only if `--port` has its default value. So a second cluster on this
+    // machine, which needs another `--port`, does not take these ports from the first.
     let usual = |port| (args.port == PORT_DEFAULT).then_some(port);
     layout.open_door("Kafka", args.kafka_port.or(usual(9092)));
     layout.open_door("MQTT", args.mqtt_port.or(usual(1883)));

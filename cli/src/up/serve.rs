@@ -52,7 +52,8 @@ pub struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Returns the files of the secret and of the keys, if the broker's clients need a key or TLS.
+    /// Returns an `Access`, which writes the clients' key files, if the broker will require a login or TLS. `doors` are
+    /// the addresses at which the broker listens for Kafka and MQTT.
     fn access(&self, doors: &[SocketAddr]) -> Option<Access> {
         let SecurityArgs { cluster_secret_file, closed, insecure, tls, .. } = &self.security;
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();

@@ -36,7 +36,7 @@ pub struct Service {
     pub name: String,
     /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
     pub stage: u8,
-    /// The program, unless it is `aklight` itself.
+    /// The program that the process runs. `None` stands for `aklight` itself.
     pub program: Option<PathBuf>,
     args: Vec<String>,
     running: Option<Running>,

@@ -178,7 +178,8 @@ impl Supervisor {
         for (n, service) in self.services.iter_mut().enumerate() {
             let name = service.name.clone();
             service.hear(|line| {
-                // A login link gets an empty line on both sides, so that it stands out among the lines of the start.
+                // An empty line is printed before and after a login link, so that it stands out among the startup
+                // messages.
                 let has_link = line.windows(LOGIN_MARK.len()).any(|part| part == LOGIN_MARK);
                 let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
                 for line in lines {

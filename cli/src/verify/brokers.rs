@@ -29,7 +29,7 @@ pub struct Compared {
     pub partitions: u64,
     /// The number of records. All copies of a record count as one.
     pub records: u64,
-    /// The bytes of keys and payloads, counted for one copy.
+    /// The total size of the keys and payloads, in bytes. All copies of a record count as one.
     pub bytes: u64,
 }
 
@@ -152,7 +152,7 @@ struct Reader<'a> {
     page: VecDeque<Message>,
     /// The offset up to which records have been requested.
     asked: Offset,
-    /// The last range of offsets that the broker reported as damaged.
+    /// The range of offsets that the broker most recently reported as damaged. The end is exclusive.
     damaged: Option<(Offset, Offset)>,
 }
 

@@ -9,10 +9,12 @@ use clap::{Args, value_parser};
 use super::backoff::DELAY_MS_MAX;
 use crate::connect::BrokerListArgs;
 
-/// The maximum number of jobs. Each needs up to four file descriptors, and a process often has only 1,024.
+/// The maximum value of `--jobs`, the number of commands that run at a time. Each job needs up to four file
+/// descriptors, and a process is often limited to 1,024.
 const JOBS_MAX: i64 = 200;
 
-/// The shortest visibility timeout. It must leave time to extend it, which needs a disk write on a majority of brokers.
+/// The shortest visibility timeout. The worker must be able to extend the timeout before it expires, and an extension
+/// needs a disk write on a majority of brokers.
 const HOLD_MS_MIN: u32 = 1000;
 
 /// The arguments of `aklight work`.

@@ -7,7 +7,7 @@
 /// wait for weeks after the cause of its failures is gone.
 pub const DELAY_MS_MAX: u32 = 3_600_000;
 
-/// The share by which a delay is made shorter or longer at most.
+/// A delay is randomly shortened or lengthened by at most this fraction.
 const JITTER: f64 = 0.2;
 
 /// Returns the delay after the failure of `attempt`, which counts from 1. `draw` is a random number from 0 to 1.

@@ -37,7 +37,7 @@ pub enum Outcome {
     Success,
     /// The command failed.
     Failure,
-    /// There was no message, or the worker stopped the command.
+    /// The command neither succeeded nor failed: there was no message, or the command was killed or could not start.
     Unknown,
 }
 
@@ -47,7 +47,7 @@ pub struct Breaker {
     failures_max: u32,
     pause_ms: u64,
     state: Circuit,
-    /// The number of changes from one state to another.
+    /// The number of state changes so far. Each pass holds a copy, so that a pass from an earlier state can be ignored.
     turn: u64,
 }
 

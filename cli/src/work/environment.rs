@@ -2,7 +2,7 @@
 //!
 //! A sender chooses the attributes, so their names get a prefix and cannot replace a variable such as `PATH`. The
 //! command inherits none of the worker's `AKLIGHT_…` variables except those in [`INHERITED`], because many of them hold
-//! a secret or lead to one.
+//! a secret or say where to find one.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -15,14 +15,16 @@ use aklight_common::record::Extras;
 use anyhow::ensure;
 use nix::unistd::{AccessFlags, access};
 
-/// The variables that say where the brokers are. They let a command send messages itself.
+/// The worker's `AKLIGHT_…` variables that a command inherits. They say how to reach the brokers, so that the command
+/// can send messages itself.
 const INHERITED: [&str; 3] = ["AKLIGHT_BROKERS", "AKLIGHT_HTTP", "AKLIGHT_CA"];
 
-/// The maximum size of the group and the attributes, with their names. It is half of what Linux always allows for the
-/// arguments and the environment together, so a message cannot keep the command from starting.
+/// The maximum total size of the variables that describe a message, counting names and values. Linux always allows
+/// twice this size for a program's arguments and environment together. So a large message cannot prevent the command
+/// from starting.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The headers of a dead letter, which the broker sets.
+/// The headers that the broker sets on a dead letter, which is a message that has used up its attempts.
 const OF_DEAD_LETTERS: [&str; 4] =
     [header::FROM, header::REASON, header::ATTEMPTS, header::HISTORY];
 
@@ -34,7 +36,8 @@ const PATH_DEFAULT: &str = "/bin:/usr/bin";
 pub struct Variables {
     /// The values by name.
     pub values: BTreeMap<String, OsString>,
-    /// The names of the variables that are not set, because they have a NUL byte, do not fit, or are set already.
+    /// The names of the variables that were omitted. A variable is omitted if its value has a NUL byte, if it would
+    /// exceed `BYTES_MAX`, or if its name is already in use.
     pub left_out: Vec<String>,
     bytes: usize,
 }
@@ -70,7 +73,7 @@ impl Variables {
     }
 }
 
-/// Returns a name in the form that every shell can read: capital letters, digits and `_`.
+/// Converts a header name to a variable name that every shell accepts: capital letters, digits and `_`.
 fn plain(name: &str) -> String {
     let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     name.chars().map(letter).collect()

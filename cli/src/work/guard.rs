@@ -3,8 +3,8 @@
 //! The broker hands the messages of a dead worker to other workers, so its commands must not continue. The kernel can
 //! kill the child of a dead process, but not the child's children, such as the programs that a shell script starts.
 //!
-//! The worker writes lines to the guard's standard input: `+ID` when a process group starts, and `-ID` before the
-//! group's id can be used again. When the input ends, the guard kills the groups that are left.
+//! The worker writes lines to the guard's standard input: `+ID` when a process group starts, and `-ID` once it has
+//! killed the group, before the kernel can reuse the id. When the input ends, the guard kills the groups that are left.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Write};
@@ -20,7 +20,7 @@ use crate::child;
 pub struct Guard(Child);
 
 impl Guard {
-    /// Starts the guard process. `queue` only serves to identify it in the list of processes.
+    /// Starts the guard process. `queue` only appears in the guard's arguments, so that `ps` shows it.
     pub fn start(queue: &QueueName) -> io::Result<Self> {
         let args = ["work", "--guard", &format!("guard-of-{queue}"), "--", "-"].map(str::to_owned);
         // The parent-death signal is the harmless SIGCONT, because the guard must outlive the worker.

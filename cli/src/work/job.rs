@@ -1,6 +1,6 @@
 //! A job: takes one message after another, runs the command for it, and tells the broker the result.
 //!
-//! Each job has a connection of its own, because a waiting RECEIVE delays the requests behind it. A request is never
+//! Each job has a connection of its own, because a waiting RECEIVE delays the requests behind it. A RECEIVE is never
 //! interrupted, because a message may already be on its way. Closing the connection then would count as a failed
 //! attempt for that message.
 //!
@@ -27,16 +27,18 @@ use super::link::{Link, is_passing};
 use super::process::Process;
 use super::state::{Phase, WorkerState};
 
-/// How long a RECEIVE waits. An idle job notices a signal or an open breaker only after this time.
+/// How long a RECEIVE waits for a message. While it waits, the job notices neither a signal nor an open circuit
+/// breaker.
 const WAIT_MS: u32 = 1000;
 
-/// How often a job asks the circuit breaker again after a refusal. People do not notice this delay.
+/// While the circuit breaker forbids taking a message, a job asks again at this interval. It is too short to notice.
 const ADMIT_EVERY: Duration = Duration::from_millis(200);
 
-/// The number of extensions that are sent per visibility timeout. With three, one of them may be lost or late.
+/// How often a job extends a message's visibility timeout (HOLD) within the length of that timeout. With three
+/// extensions, the job keeps the message even if one of them is lost or late.
 const HOLDS_A_TIMEOUT: u32 = 3;
 
-/// The least time that a broker gets to answer a HOLD. It is enough for an election.
+/// A job waits at least this long for the reply to a HOLD. The time is enough for the brokers to elect a new leader.
 const HOLD_WAIT_MIN: Duration = Duration::from_secs(2);
 
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--timeout`. It is enough to remove temporary files.
@@ -51,11 +53,11 @@ enum End {
     Killed,
     /// The command was killed, because its message no longer belongs to this worker.
     Stale,
-    /// The command cannot be started for any message.
+    /// The command could not be started, and the same error would occur for every other message.
     Unstartable(io::Error),
 }
 
-/// One of the jobs of a worker.
+/// A loop that takes one message at a time and runs the command for it. A worker runs `--jobs` such loops.
 pub struct Job<'a> {
     /// The worker's settings.
     pub args: &'a WorkArgs,
@@ -66,7 +68,7 @@ pub struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Works until the worker stops. After an error the worker must stop.
+    /// Processes messages until the worker stops. If this returns an error, the caller must stop the whole worker.
     pub async fn work(&self, mut link: Link) -> anyhow::Result<()> {
         let WorkArgs { queue, hold_ms, .. } = self.args;
         while self.state.phase() == Phase::Working {
@@ -94,7 +96,7 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Makes one attempt at a request. Returns `None` if it should be repeated.
+    /// Sends a request once. Returns `None` after a temporary error, and the caller should then repeat the request.
     async fn attempt<T>(
         &self,
         link: &mut Link,
@@ -125,7 +127,7 @@ impl Job<'_> {
             let mut pause = every;
             while timeout(pause, ended.notified()).await.is_err() {
                 let hold = async |client: &mut Client| {
-                    // The request has a time limit. If the broker hangs, another one can then be asked before the
+                    // The request has a time limit. If the broker hangs, the job can then try another broker before the
                     // visibility timeout expires.
                     let (broker, waited) = (client.broker().to_owned(), every.max(HOLD_WAIT_MIN));
                     let held = timeout(waited, client.hold(queue.as_str(), task.receipt, *hold_ms));
@@ -145,7 +147,7 @@ impl Job<'_> {
         tokio::join!(running, holding).0
     }
 
-    /// Runs the command. It is killed if the future is dropped.
+    /// Runs the command for one message. Dropping the future kills the command.
     async fn run(&self, task: &OwnedTask) -> End {
         let WorkArgs { queue, command, .. } = self.args;
         let variables = Variables::of(queue, task.receipt, &task.group, task.extras.get());
@@ -224,7 +226,8 @@ impl Job<'_> {
         }
     }
 
-    /// Finishes a message, or returns it with a delay and a reason. The request is repeated until a broker answers.
+    /// Tells the broker that a message is finished. If `back` holds a delay and a reason, returns the message to the
+    /// queue instead. The request is repeated until a broker answers.
     async fn tell(
         &self,
         receipt: Receipt,

@@ -12,14 +12,15 @@ pub struct Link {
     /// The client settings. The first broker in their list is the one in use, or the one to try next.
     config: ClientConfig,
     client: Option<Client>,
-    /// The connection that received the present message, if it has failed since.
+    /// The connection that received the current message, if a request on it has since failed. It is kept open, because
+    /// closing it would make the broker return the message to the queue.
     failed: Option<Client>,
     has_message: bool,
     failures: u32,
 }
 
 impl Link {
-    /// Returns a link that connects with its first request.
+    /// Creates a link. It does not connect until the first request.
     pub fn new(config: ClientConfig) -> Self {
         Self { config, client: None, failed: None, has_message: false, failures: 0 }
     }
@@ -30,7 +31,7 @@ impl Link {
         self.failed = None;
     }
 
-    /// Makes one attempt at a request. If [`is_passing`] holds for the error, the next attempt goes to another broker.
+    /// Sends a request once. After a temporary error (see [`is_passing`]), the next request goes to the next broker.
     pub async fn ask<T>(
         &mut self,
         request: impl AsyncFnOnce(&mut Client) -> Result<T, ClientError>,
@@ -74,7 +75,8 @@ impl Link {
     }
 }
 
-/// Whether a request may succeed when it is repeated. This includes a refused login, as the key file may be replaced.
+/// Whether an error is temporary, so that the request may succeed when it is repeated. A refused login counts as
+/// temporary, because the user may replace the key file.
 pub fn is_passing(error: &ClientError) -> bool {
     !matches!(error, ClientError::Refused(error) if !error.code.is_passing())
 }

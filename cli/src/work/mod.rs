@@ -1,8 +1,9 @@
 //! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
 //!
-//! A worker has `--jobs` jobs (`job`), each with its own connection (`link`) and at most one running command
-//! (`process`, `environment`). They share a `state`, which holds the circuit breaker and is sent to the brokers as
-//! `reports`. `breaker` and `backoff` do no I/O. A second process (`guard`) kills the commands if the worker dies.
+//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`link`) and at most one
+//! running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
+//! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
+//! commands if the worker dies.
 //!
 //! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
 //! messages are returned. A message is never lost, but a command may run more than once for it.
@@ -40,10 +41,11 @@ use link::Link;
 use reports::Reports;
 use state::{Phase, WorkerState};
 
-/// How long the worker tries to return the messages of killed commands. The brokers return the rest by themselves.
+/// After killing its commands, the worker tries for this long to return their messages to the queue. The brokers return
+/// any remaining messages when the connections close.
 const RETURN_WAIT: Duration = Duration::from_secs(3);
 
-/// Works until a signal arrives.
+/// Runs `aklight work`: processes the queue's messages until a signal arrives.
 pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
     if args.guard {
         guard::run()?;
@@ -100,7 +102,8 @@ async fn work(
     failure.take().map_or(Ok(code.get()), Err)
 }
 
-/// Returns a future that changes the phase for each signal, and sets the exit code. It ends when the jobs must end.
+/// Returns a future that handles SIGINT and SIGTERM. The first signal sets the exit code and lets the running commands
+/// finish. The second signal kills them, and the future completes `RETURN_WAIT` later.
 fn obey_signals(state: &WorkerState, code: &Cell<u8>) -> std::io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -3,7 +3,8 @@
 //! The command has a process group of its own, so Ctrl-C in the terminal reaches only the worker. When the command
 //! ends, or a [`Process`] is dropped, the whole group is killed. So nothing continues to work on the message.
 //!
-//! Invariant: the command is reaped only after its group was killed. Until then no other process can get its id.
+//! Invariant: the command is reaped only after its group was killed. Until the command is reaped, no other process can
+//! get its id, so the kill cannot hit an unrelated group.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -27,7 +28,8 @@ use crate::child;
 /// The size of one read from standard error. It equals the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The maximum number of reads after the command has ended. A program may enlarge its pipe to 1 MiB.
+/// The maximum number of reads from standard error after the command has ended. This many reads empty the pipe even if
+/// the command has enlarged it to 1 MiB.
 const LAST_READS_MAX: usize = 16;
 
 /// A running command.
@@ -54,12 +56,13 @@ impl<'a> Process<'a> {
         Ok(process)
     }
 
-    /// Returns the id of the process, which is also that of its group.
+    /// Returns the id of the process. Its process group has the same id.
     pub fn id(&self) -> Pid {
         Pid::from_raw(self.child.id().cast_signed())
     }
 
-    /// Gives the command its input, and waits until it ends. Returns the reason if it has failed.
+    /// Writes `payload` to the command's standard input, and waits until the command ends. Returns `None` if the
+    /// command succeeded, and otherwise the reason for the failure.
     pub async fn finish(mut self, payload: &[u8]) -> io::Result<Option<String>> {
         let (Some(input), Some(errors)) = (self.child.stdin.take(), self.child.stderr.take())
         else {
@@ -83,7 +86,8 @@ impl<'a> Process<'a> {
             }
         };
         drop(self);
-        // The end of the pipe is not waited for, because a process that has left the group may keep it open.
+        // Read what is left of standard error, but do not wait for end-of-file. A process that has left the command's
+        // process group may keep the pipe open.
         for _ in 0..LAST_READS_MAX {
             let Ok(count @ 1..) = read(&errors, &mut chunk) else { break };
             copy(&chunk[..count], &mut last).await;
@@ -112,7 +116,8 @@ impl<'a> Process<'a> {
 
 impl Drop for Process<'_> {
     fn drop(&mut self) {
-        // Errors mean that the processes have ended already. The command itself may have left its group.
+        // The command is also killed directly, because it may have left its process group. An error from either call
+        // means that the processes have already ended.
         let _ = killpg(self.id(), Signal::SIGKILL);
         let _ = self.child.kill();
         self.guard.forget(self.id());
@@ -135,8 +140,8 @@ enum End {
 async fn copy(part: &[u8], last: &mut LastLine) {
     last.push(part);
     let part = part.to_vec();
-    // Another thread writes, so that a slow reader does not delay the extension of timeouts. If the worker's standard
-    // error is closed, the work continues without it.
+    // The write may block, so it runs on another thread. Otherwise the jobs could not extend their messages' visibility
+    // timeouts meanwhile. A failed write is ignored, so the worker continues even if its standard error is closed.
     let _ = spawn_blocking(move || io::stderr().write_all(&part)).await;
 }
 

@@ -1,8 +1,8 @@
 //! Sends the worker's reports to `workers/QUEUE/WORKER`, over a connection of their own.
 //!
-//! A restarted worker uses the same topic again, so that restarts do not add topics. The default name is the machine's.
-//! Further workers of the queue on that machine add the lowest free number: `web`, `web-2`, `web-3`. A worker reserves
-//! its number by binding an abstract Unix socket, which the kernel frees however the process ends.
+//! A restarted worker uses the same topic again, so that restarts do not add topics. A worker's default name is the
+//! host name. Further workers of the same queue on that machine append the lowest free number: `web`, `web-2`, `web-3`.
+//! A worker reserves its number by binding an abstract Unix socket, which the kernel frees however the process ends.
 
 use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
@@ -25,7 +25,8 @@ const GAP: Duration = Duration::from_secs(1);
 /// more seconds.
 const LAST_WAIT: Duration = Duration::from_secs(2);
 
-/// The maximum number of workers of one queue and name on a machine. `--jobs` is the way to run more commands.
+/// At most this many workers on one machine can have the same queue and the same name. To run more commands at a time,
+/// users should raise `--jobs`.
 const NAMESAKES_MAX: u32 = 1000;
 
 /// The topic of a worker's reports. No other worker on this machine uses it while this value exists.
@@ -73,7 +74,7 @@ impl Reports {
         let _ = timeout(LAST_WAIT, self.send_one(&mut link, state)).await;
     }
 
-    /// Sends one report. Returns false if the broker will refuse all reports.
+    /// Sends one report. Returns false if the broker refused it permanently, so that further reports are pointless.
     async fn send_one(&self, link: &mut Link, state: &WorkerState) -> bool {
         let topic = self.topic.as_str();
         let payload = serde_json::to_vec(&state.report()).unwrap_or_default();

@@ -31,7 +31,7 @@ pub struct WorkerState {
     report: RefCell<Report>,
     phase: watch::Sender<Phase>,
     is_cut_off: Cell<bool>,
-    /// Wakes the task that sends the reports.
+    /// Signalled when the worker's report has changed. It wakes the task that sends the reports to the broker.
     pub changed: Notify,
 }
 
@@ -58,7 +58,7 @@ impl WorkerState {
         }
     }
 
-    /// Returns the report of this moment.
+    /// Returns a report of the worker's current state.
     pub fn report(&self) -> Report {
         let ended = self.phase() == Phase::Ended;
         Report { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
@@ -93,13 +93,14 @@ impl WorkerState {
         self.note_breaker();
     }
 
-    /// Changes the counts of the report.
+    /// Applies `change` to the worker's report, and wakes the task that sends the reports.
     pub fn count(&self, change: impl FnOnce(&mut Report)) {
         change(&mut self.report.borrow_mut());
         self.changed.notify_one();
     }
 
-    /// Notes the result of a request. The beginning and the end of an outage are logged.
+    /// Logs when requests to the brokers begin to fail, and when they succeed again. `trouble` is the temporary error
+    /// of the latest request, if it had one.
     pub fn note_broker(&self, trouble: Option<&ClientError>) {
         match (self.is_cut_off.replace(trouble.is_some()), trouble) {
             (false, Some(error)) => {

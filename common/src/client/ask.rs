@@ -156,7 +156,7 @@ impl Client {
         self.acknowledgements(records.len()).await
     }
 
-    /// Sends the encoded commands, each of which stores a record. Returns their `count` results.
+    /// Sends the `count` commands in the buffer `out`, each of which stores a record. Returns one result per command.
     pub(super) async fn acknowledgements(
         &mut self,
         count: usize,
@@ -191,7 +191,8 @@ impl Client {
         Ok(Fetched { messages, next })
     }
 
-    /// Calls `line` with each line of the reply to a FETCH, as [`Self::listing`] does. Returns the next offsets.
+    /// Sends a FETCH and calls `line` with each line of the reply, as [`Self::listing`] does. Returns the offset at
+    /// which the next FETCH continues in each partition.
     pub(super) async fn fetch_each(
         &mut self,
         request: &FetchRequest,
@@ -303,7 +304,7 @@ impl Client {
     /// Asks the broker for its time, in Unix milliseconds.
     ///
     /// # Errors
-    /// Returns an error if the broker refuses the request, as earlier versions do, or no reply arrives.
+    /// Returns an error if the broker refuses the request or no reply arrives. Older brokers always refuse it.
     pub async fn time_ms(&mut self) -> Result<u64, ClientError> {
         let mut told = 0;
         let take = |reply: &Reply<'_>| match reply {
@@ -345,7 +346,7 @@ impl Client {
         self.answer(expect).await
     }
 
-    /// Sends the encoded command, and checks its one-line reply.
+    /// Sends the command in the buffer `out`, and reads a one-line reply. Fails unless `expect` accepts the reply.
     async fn answer(
         &mut self,
         mut expect: impl FnMut(&Reply<'_>) -> bool + Send,

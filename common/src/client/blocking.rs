@@ -276,7 +276,7 @@ impl ProducerLink {
         events.extend(self.pipeline.take_answers().into_iter().map(LinkEvent::from));
     }
 
-    /// Advances the connection by one step. An error is the reason why there is no connection.
+    /// Advances the connection by one step. Returns the reason as an error if connecting fails or the connection ends.
     fn advance(&mut self, now_ms: u64, events: &mut Vec<LinkEvent>) -> Result<(), String> {
         if matches!(self.state, LinkState::Idle { retry_at_ms } if now_ms >= retry_at_ms) {
             let broker = self.dialer.broker().ok_or("no broker was given")?;

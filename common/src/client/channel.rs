@@ -3,7 +3,7 @@
 //! `poll` sees only the socket, and TLS has a buffer in each direction. So the caller must poll for writing while
 //! [`Channel::has_unsent`] is true, and must not stop reading while [`Channel::has_unread`] is true.
 //!
-//! The handshake has no state of its own here. rustls holds back what is written until it has verified the broker.
+//! The caller need not wait for the TLS handshake. rustls buffers written bytes until it has verified the broker.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;

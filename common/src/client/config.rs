@@ -33,10 +33,10 @@ pub struct ClientConfig {
     pub brokers: Vec<String>,
     /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
-    /// Whether `id` is prefixed with the key's id and a colon, if there is a key. An account may use ids with this
-    /// prefix without a special right.
+    /// Whether a client that logs in with a key registers as `KEY_ID:id` instead of `id`. An account needs no special
+    /// right to use ids that begin with its own key id.
     pub prefixes_id: bool,
-    /// The key and the certificate authorities.
+    /// Where the client finds its login key and the certificate authorities that it trusts.
     pub login: Login,
     /// How long to wait between attempts to connect.
     pub backoff: Backoff,
@@ -94,7 +94,8 @@ impl ClientConfig {
     }
 }
 
-/// The part of a connection's first lines that depends on the key. This type has no `Debug`, because it holds the key.
+/// What a client needs to log in on a new connection: the `AUTH` line and the prefix for its id. This type has no
+/// `Debug`, because it holds the key.
 #[derive(Default)]
 pub(super) struct Greeting {
     /// The `AUTH` line. It is empty if there is no key.

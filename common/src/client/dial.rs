@@ -43,7 +43,7 @@ pub(super) async fn dial(
     let greeting = config.greeting(&credentials, peer.ip())?;
     let Some(trust) = credentials.trust() else { return Ok((Stream::new(stream), greeting)) };
     let name = trust.name_of(broker).map_err(LoginError)?;
-    // The state of a handshake is large, and would otherwise be part of every future that may connect.
+    // The handshake is boxed because its state is large. Otherwise it would enlarge every future that calls `dial`.
     let handshake = Box::pin(TlsConnector::from(trust.config()).connect(name, stream));
     let waited = config.greeting_timeout;
     match timeout(waited, handshake).await {
@@ -59,8 +59,8 @@ pub(super) async fn dial(
     }
 }
 
-/// Whether a connection to `broker` can be opened. With TLS, the broker has then shown a trusted certificate. The key
-/// is not sent.
+/// Whether a connection to `broker` can be opened. With TLS, the broker must also present a trusted certificate. The
+/// login key is not sent.
 pub async fn can_connect(config: &ClientConfig, broker: &str) -> bool {
     dial(config, broker).await.is_ok()
 }

@@ -4,9 +4,9 @@
 //! again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a program
 //! runs.
 //!
-//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`.
-//! [`Credentials::key_for`] is the only way to the text of a key. A [`Login`] is serialized only to hand it to a child
-//! process through a pipe.
+//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`. Other
+//! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to hand it to a
+//! child process through a pipe.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -24,10 +24,10 @@ use crate::wire::WireError;
 /// The maximum length of a key in bytes. A broker reads at most 4 KiB from a client that has not logged in yet.
 const KEY_BYTES_MAX: usize = 2048;
 
-/// The maximum size of a file of certificates. The bundle of all public authorities has less than a quarter of this.
+/// The maximum size of a file of certificates. Even the bundle of all public authorities is four times smaller.
 const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 
-/// The value of `--ca` that stands for the authorities of the operating system.
+/// With this value of `--ca`, the client trusts the certificate authorities of the operating system.
 const SYSTEM: &str = "system";
 
 /// The beginning of the text of every [`LoginError`].
@@ -53,7 +53,8 @@ pub struct LoginArgs {
     plain_key: bool,
 }
 
-/// Accepts every text, because clap would print a rejected key in its error. The key is checked when it is used.
+/// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
+/// checked when it is used.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
 fn key(text: &str) -> Result<Key, Infallible> {
     Ok(Key(text.trim().to_owned()))
@@ -79,7 +80,7 @@ impl LoginArgs {
     }
 }
 
-/// A key (`id.secret`) or a token. It is never shown.
+/// A key (`id.secret`) or a token. Its `Debug` output hides the text.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Key(String);
 
@@ -144,7 +145,8 @@ impl Login {
     /// Reads the key and the certificates for one connection.
     ///
     /// # Errors
-    /// When a file is missing or has the wrong content. A service tries again later.
+    /// When a file is missing or has the wrong content. A long-running caller, such as the producer, should try again
+    /// later.
     pub fn read(&self) -> Result<Credentials, LoginError> {
         let key = match &self.key {
             None => None,
@@ -207,7 +209,7 @@ impl Credentials {
         }
     }
 
-    /// Returns the id of the key, or `None` for a token. A token is recognized by its beginning, `{"` in base64.
+    /// Returns the id of the key, or `None` for a token. A token (JWT) begins with `eyJ`, the base64 of `{"`.
     pub(super) fn key_id(&self) -> Option<&str> {
         let key = self.key.as_ref().filter(|key| !key.0.starts_with("eyJ"))?;
         key.0.rsplit_once('.').map(|(id, _)| id)
@@ -225,19 +227,19 @@ impl LoginError {
         Self(format!("the broker answers {error}"))
     }
 
-    /// Returns the error for a failed TLS handshake, if the cause is TLS and not the network.
+    /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
     #[must_use]
     pub fn of_handshake(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         super::tls::explain(error).map(Self)
     }
 
-    /// Whether the reason for the end of a connection is the text of a `LoginError`.
+    /// Whether a connection ended because the login failed. `reason` is the text that says why it ended.
     pub(super) fn is_reason(reason: &str) -> bool {
         reason.starts_with(FAILED)
     }
 }
 
-/// The clients that reconnect keep the reason for the end of a connection as a text.
+/// This conversion exists because the clients that reconnect use a `String` to say why a connection ended.
 impl From<LoginError> for String {
     fn from(error: LoginError) -> Self {
         error.to_string()

@@ -18,7 +18,7 @@
 //! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a form waits for its caller, or for a broker to come back, its documentation says so.
 //! - *A refused login loses no record.* Every form reads its key and its certificates again for each connection ([`Login`]), and sends `AUTH` first. If a broker refuses the key, or refuses a registration or a subscription for lack of a right, the forms that reconnect log this once and try again.
 //!
-//! Left out: client certificates, and the renewal of tokens.
+//! The client does not support client certificates, and does not renew tokens.
 
 mod ask;
 pub mod backoff;

@@ -89,10 +89,10 @@ enum Phase {
     Ready,
 }
 
-/// The state of one producer. This type has no `Debug`, because its output may hold the key.
+/// The state of one producer. This type has no `Debug`, because the buffer `out` may hold the login key.
 pub(crate) struct Pipeline {
     config: ClientConfig,
-    /// The prefix of the producer id on this connection.
+    /// The text that is put before the producer id on this connection: `KEY_ID:`, or nothing.
     id_prefix: String,
     next_sequence: u64,
     records: BTreeMap<u64, Unanswered>,

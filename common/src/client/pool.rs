@@ -16,11 +16,11 @@ use crate::limits::SEQUENCE_WINDOW;
 use crate::wire::{Command, ErrorCode, ProducerMode, Reply};
 use crate::{Offset, Pattern};
 
-/// The pauses between attempts. They are short, because an election takes about a second.
+/// The pauses between the attempts of a request. They are short, because brokers elect a new leader in about a second.
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(20), max: Duration::from_millis(500) };
 
-/// The number of attempts for a request. Their pauses add up to about 20 s.
+/// The maximum number of times that a request is repeated. The pauses in between add up to about 20 s.
 const ATTEMPTS: u32 = 80;
 
 /// The maximum number of idle connections.
@@ -69,7 +69,8 @@ impl Pool {
         Self(Arc::new(Shared { config, idle, failures, has_connected }))
     }
 
-    /// Returns the partitions, once each has a leader. Their end offsets then cover every acknowledged record.
+    /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
+    /// the end offset of its partition.
     pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
         repeat!(self, client => {
             let partitions = client.cluster().await?.partitions;
@@ -87,7 +88,7 @@ impl Pool {
         repeat!(self, client => client.time_ms().await)
     }
 
-    /// Returns the first offset of each partition that was written at or after `ms`, by the broker's clock.
+    /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
     pub async fn since(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
         repeat!(self, client => {
             let mut offsets = Vec::new();
@@ -120,8 +121,9 @@ impl Pool {
         repeat!(self, client => client.fetch_all(pattern).await)
     }
 
-    /// Fetches records of one partition before the offset `end`, which must exist. `write` gets the buffer, a topic and
-    /// a payload, so no record is allocated. Returns the buffer, and the offset at which the next request continues.
+    /// Fetches records of one partition into a buffer, without an allocation per record. `write` is called with the
+    /// buffer, the topic and the payload of each record before the offset `end`. The log must reach up to `end`.
+    /// Returns the buffer, and the offset at which the next request continues.
     pub async fn fetch_into(
         &self,
         request: &FetchRequest,
@@ -144,7 +146,7 @@ impl Pool {
         })
     }
 
-    /// Stores a record at least once.
+    /// Stores a record. If the request has to be repeated, the record may be stored more than once.
     pub async fn produce(
         &self,
         topic: &str,
@@ -154,8 +156,9 @@ impl Pool {
         repeat!(self, client => client.produce(topic, key, payload).await)
     }
 
-    /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Several processes may do so with the
-    /// same producer id and payloads. Returns the position of the last payload, if the broker still remembers it.
+    /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Each payload is stored only once, even
+    /// if several processes make the same call. Returns the position of the last payload, if the broker still remembers
+    /// it.
     pub async fn produce_once(
         &self,
         producer: &str,
@@ -213,7 +216,7 @@ impl Pool {
             return Err(error);
         }
         tracing::debug!(%error, "repeating a request");
-        // The idle connections probably lead to the same broker.
+        // Close the idle connections too, because they probably go to the broker that has just failed.
         self.0.idle.lock().clear();
         self.0.failures.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(BACKOFF.wait_ms(attempt, rand::random()))).await;

@@ -28,8 +28,9 @@ pub struct OwnedTask {
 }
 
 impl Client {
-    /// Receives at most `max` messages, and waits up to `wait_ms` for the first one. Nobody else gets them for
-    /// `hold_ms`, or for the queue's visibility timeout. From this call on, the client asks for the headers of records.
+    /// Receives at most `max` messages, and waits up to `wait_ms` for the first one. Other workers cannot receive them
+    /// for `hold_ms`, which defaults to the queue's visibility timeout. As a side effect, the broker includes headers
+    /// in all later records on this connection.
     ///
     /// # Errors
     /// When the broker refuses the request or no reply arrives.
@@ -62,7 +63,8 @@ impl Client {
         listed.map(|_| tasks)
     }
 
-    /// Finishes messages. One call takes at most [`RECEIVE_MAX`](crate::queue::RECEIVE_MAX) receipts.
+    /// Tells the broker that messages are processed, so that they leave the queue. One call takes at most
+    /// [`RECEIVE_MAX`](crate::queue::RECEIVE_MAX) receipts.
     ///
     /// # Errors
     /// A refusal with [`ErrorCode::StaleReceipt`] if a message could not be finished; the others are finished. After a
@@ -76,7 +78,7 @@ impl Client {
         self.order(&Command::Done { queue: checked(queue)?, receipts: joined }).await
     }
 
-    /// Ends an attempt as failed. The message is handed out again after `delay_ms`.
+    /// Returns a message to its queue after a failed attempt. The broker hands it out again after `delay_ms`.
     ///
     /// # Errors
     /// A refusal with [`ErrorCode::StaleReceipt`] if the message is gone or was handed out again. After a lost

@@ -32,8 +32,8 @@ impl Stream {
         Self(Box::new(stream))
     }
 
-    /// Waits until bytes were taken from `out` or appended to `input`. The end of the stream is an error. It is safe to
-    /// cancel the call.
+    /// Waits until some bytes of `out` were sent, or some received bytes were appended to `input`. The end of the
+    /// stream is an error. It is safe to cancel the call.
     pub(super) async fn step(
         &mut self,
         mut input: Option<&mut BytesMut>,

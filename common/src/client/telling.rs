@@ -15,8 +15,8 @@
 
 use super::login::LoginError;
 
-/// The maximum number of failed logins that are logged between two periods of service. It is enough for a person who
-/// corrects one mistake after another.
+/// At most this many different login errors are logged until a broker serves a request again. The limit is enough for a
+/// person who corrects one mistake after another.
 const LOGINS_TOLD_MAX: usize = 8;
 
 /// A log message about the client's connection to the brokers.

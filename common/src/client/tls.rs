@@ -54,7 +54,7 @@ impl Trust {
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        // These settings serve one connection, so a stored session would never be used.
+        // Each connection builds a new configuration, so a saved TLS session would never be resumed.
         config.resumption = Resumption::disabled();
         Ok(Self { config: Arc::new(config), is_of_cluster })
     }
@@ -65,7 +65,7 @@ impl Trust {
         Arc::clone(&self.config)
     }
 
-    /// Returns the host name that the certificate of the broker at `host:port` must have.
+    /// Returns the host name that the broker's certificate must contain. `broker` has the form `host:port`.
     #[must_use]
     pub fn host_of<'a>(&self, broker: &'a str) -> &'a str {
         match self.is_of_cluster {
@@ -82,9 +82,9 @@ impl Trust {
     }
 }
 
-/// Returns what went wrong and what to do, if TLS is among the causes of an error.
+/// If a TLS error caused `error`, returns a message that tells the user what went wrong and what to do.
 pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
-    // `source` of an `io::Error` skips the error that it wraps.
+    // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
     let mut causes = std::iter::successors(Some(error), |&error| {
         match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
             Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),

@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{COMMITS, STATUS};
 
-/// The maximum length of a name in bytes. The id of a job contains its name, and is part of a producer id.
+/// The maximum length of the name of a job or table, in bytes. A job's name becomes part of a producer id, whose length
+/// is limited.
 const NAME_BYTES_MAX: usize = 80;
 
-/// A job, or a query.
+/// The definition of a job: what it computes and where the output goes. A job without a name is called a query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Identifies this submission. It is never used again.
+    /// The unique id of the job. A job that is submitted again gets a new id.
     pub id: String,
     /// The name of the job; `None` for a query.
     pub name: Option<String>,
@@ -26,7 +27,7 @@ pub struct Job {
     pub every_ms: Option<u64>,
     /// The end offset of each partition when the job was submitted. The first run reads no later record.
     pub ends: Vec<u64>,
-    /// The folder from which relative paths start.
+    /// The folder against which the job's relative paths are resolved.
     pub dir: PathBuf,
 }
 
@@ -38,16 +39,18 @@ pub enum Work {
     Sql {
         /// The statements, separated by semicolons.
         sql: String,
-        /// The source of the table `new`, which holds this table's records since the previous run.
+        /// The name of a table. The statements can read the records that were added to it since the previous run, as
+        /// the table `new`.
         from: Option<String>,
-        /// The columns of the table `last`, which holds the result of the previous run.
+        /// Column definitions, such as `store INT, n BIGINT`. If set, the statements can read the result of the
+        /// previous run as the table `last`, which has these columns.
         last: Option<String>,
-        /// Whether the result is computed a second time, and compared.
+        /// Whether to compute the result a second time, and to fail if the two results differ.
         verify: bool,
     },
-    /// Programs that read and write lines.
+    /// A map program and an optional reduce program. Both read and write lines of text.
     Programs {
-        /// A pattern of topics, or the location of files.
+        /// The input of `map`: a pattern of topics, or the location of files.
         from: String,
         /// The name of the program that reads the records.
         map: String,
@@ -74,7 +77,7 @@ pub enum Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Format {
-    /// Columns, for people.
+    /// A table with aligned columns, for people to read.
     Table,
     /// CSV. It has a header line, except in a topic.
     Csv,
@@ -105,8 +108,8 @@ impl Job {
 }
 
 impl Target {
-    /// Interprets a location as users write it. It is a file if it is a URL, begins with `/`, `./` or `../`, or has the
-    /// ending of a data file. Everything else is a topic, and so is `aklight:///…`.
+    /// Decides whether a location that a user wrote is a file or a topic. It is a file if it is a URL, begins with `/`,
+    /// `./` or `../`, or has an extension such as `.csv`. Everything else is a topic, and so is `aklight:///…`.
     #[must_use]
     pub fn of(location: &str) -> Self {
         const ENDINGS: [&str; 7] =
@@ -122,7 +125,7 @@ impl Target {
 }
 
 impl Format {
-    /// Returns the format that the ending of a file's name stands for.
+    /// Returns the format that a file's extension indicates, or `None` for an unknown extension.
     #[must_use]
     pub fn of_file(location: &str) -> Option<Self> {
         match location.rsplit_once('.')?.1 {

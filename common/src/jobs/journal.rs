@@ -1,7 +1,7 @@
 //! Reads and writes the records about jobs.
 //!
-//! A record that cannot be decoded is skipped in lists and feeds. Anybody with the right to write may have stored it,
-//! and it must not stop all jobs.
+//! The functions that return several records skip those that cannot be decoded. Any client with write access can store
+//! such a record, and one bad record must not stop all jobs.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +14,8 @@ use crate::limits::FETCH_RECORDS_DEFAULT;
 use crate::wire::ErrorCode;
 use crate::{Offset, PartitionId, Pattern, PatternError};
 
-/// The size of a staged chunk. Escapes may double it, and the line must still fit into the protocol's limit.
+/// `Journal::stage` splits a job's output into records of at most this size. Escaping may double the size, and the
+/// result must still fit into one line of the protocol.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// How long a feed waits for a record in one request, in milliseconds.
@@ -42,16 +43,16 @@ pub enum JournalError {
 
 type Result<T> = std::result::Result<T, JournalError>;
 
-/// The records about jobs in one cluster.
+/// Reads and writes the records about jobs, such as orders and commits, in one cluster.
 #[derive(Debug, Clone)]
 pub struct Journal {
-    /// The connections.
+    /// The connections to the brokers.
     pub pool: Pool,
 }
 
 /// Each method returns an error if no broker carries out its request.
 impl Journal {
-    /// Stores a record at least once.
+    /// Stores `record` as JSON in `topic`. If the request has to be repeated, the record may be stored more than once.
     pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
         let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
         Ok((stored.partition.0, stored.offset.0))
@@ -67,13 +68,13 @@ impl Journal {
         Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
     }
 
-    /// Stores an order.
+    /// Stores an order, which asks the jobs server to run, stop or retry `job`.
     pub async fn order(&self, action: Action, job: &Job) -> Result<Position> {
         let ts = self.pool.time_ms().await?;
         self.write(ORDERS, &Order { ts, action, job: job.clone() }).await
     }
 
-    /// Returns the lease, if a server is present.
+    /// Returns the lease of the active jobs server, or `None` if no server is active.
     pub async fn server(&self) -> Result<Option<Lease>> {
         let now_ms = self.pool.time_ms().await?;
         let lease = self.newest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
@@ -96,7 +97,8 @@ impl Journal {
         Ok(self.newest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
     }
 
-    /// Proposes a commit. Returns the run's winning commit, which is the first commit that was stored for the run.
+    /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
+    /// stored, which may be one that another process wrote earlier.
     pub async fn commit(&self, job: &Job, commit: &Commit) -> Result<Commit> {
         let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
         let payload = serde_json::to_vec(commit)?;
@@ -109,7 +111,8 @@ impl Journal {
         Ok(serde_json::from_slice(&winner)?)
     }
 
-    /// Stores bytes in the log in chunks, and returns their positions. They are ignored until a commit lists them.
+    /// Stores a run's output in the log, split into chunks, and returns the positions of the chunks. The chunks have no
+    /// effect until a commit lists them.
     pub async fn stage(&self, bytes: &[u8]) -> Result<Vec<Position>> {
         let mut chunks = Vec::new();
         for chunk in bytes.chunks(CHUNK_BYTES) {
@@ -119,7 +122,7 @@ impl Journal {
         Ok(chunks)
     }
 
-    /// Returns the bytes of staged chunks.
+    /// Reads the chunks that `stage` stored at these positions, and returns their bytes joined together.
     pub async fn staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for chunk in chunks {
@@ -139,14 +142,14 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns a feed of the records of `topic` from a position on.
+    /// Returns a reader for the records of `topic`, starting at the position `next`.
     #[must_use]
     pub fn feed(&self, topic: &str, next: Position) -> Feed {
         Feed { pool: self.pool.clone(), topic: topic.to_owned(), next }
     }
 }
 
-/// The records of a topic as they arrive.
+/// Reads the records of a topic in one partition as they arrive, and remembers where to continue.
 #[derive(Debug)]
 pub struct Feed {
     pool: Pool,
@@ -160,7 +163,7 @@ impl Feed {
         self.read(FEED_WAIT_MS).await
     }
 
-    /// Returns the records up to the offset `end` at least, without waiting for new ones.
+    /// Reads until the offset `end` is reached, and returns the records. Some records after `end` may be included.
     pub async fn until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
         let mut records = Vec::new();
         while self.next.1 < end {

@@ -24,9 +24,9 @@ pub use reports::{
     Action, Commit, DeadLetter, Handover, JobState, Lease, Order, Stage, Status, Worker, unsettled,
 };
 
-/// The key of all records about jobs.
+/// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.
 pub const KEY: &[u8] = b"jobs";
-/// The topic of orders.
+/// The topic of orders, with which clients ask the jobs server to run, stop or retry a job.
 pub const ORDERS: &str = "jobs/orders";
 /// The status topic of queries. The status topics of named jobs are below it.
 pub const STATUS: &str = "jobs/status";
@@ -34,7 +34,7 @@ pub const STATUS: &str = "jobs/status";
 pub const COMMITS: &str = "jobs/commits";
 /// The topic of staged output: the output of runs, stored before it is committed.
 pub const STAGED: &str = "jobs/staged";
-/// The topic of the lease.
+/// The topic of the lease, the record with which a jobs server says that it is the active one.
 pub const SERVER: &str = "jobs/server";
-/// The parent of the topics that define tables.
+/// The definition of each table is stored in a topic below this one: `jobs/tables/NAME`.
 pub const TABLES: &str = "jobs/tables";

@@ -20,15 +20,17 @@ pub struct Order {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Runs the job from its last commit on. Another job of the same name is stopped.
+    /// Runs the job, continuing after its last commit if it has one. Any other job of the same name is stopped.
     Run,
     /// Stops the job.
     Stop,
-    /// Repeats the runs that have dead letters, and continues the job if it has failed or was stopped.
+    /// Repeats the runs in which a program failed for some inputs (dead letters). Also continues the job if it has
+    /// failed or was stopped.
     Retry,
 }
 
-/// The message that `aklight` writes to the standard input of `aklight-jobs beside`.
+/// If no jobs server is running, `aklight` starts the process `aklight-jobs beside` to run one job. It writes this
+/// message to the standard input of that process.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The addresses of the brokers.
@@ -37,7 +39,8 @@ pub struct Handover {
     pub login: Login,
     /// The job.
     pub job: Job,
-    /// The offset and the kind of the order to carry out; `None` for a query whose result goes to standard output.
+    /// The order to carry out, given as the offset of its record and its action. `None` for a query whose result goes
+    /// to standard output.
     pub order: Option<(u64, Action)>,
 }
 
@@ -46,19 +49,20 @@ pub struct Handover {
 pub struct Commit {
     /// The number of the run, from 1.
     pub run: u64,
-    /// When the offsets of the run's input were fixed, in Unix milliseconds by the broker's clock.
+    /// When the run chose the range of offsets that it reads, in Unix milliseconds by the broker's clock.
     pub ts: u64,
-    /// The offset in each partition at which the run's new records begin. It may be empty in the first run.
+    /// For each partition, the first offset of the run's new input. The list may be empty in the first run.
     pub from: Vec<u64>,
-    /// The offset in each partition at which the run's new records end.
+    /// For each partition, the offset at which the run's input ends.
     pub to: Vec<u64>,
-    /// The offset in each partition at which the new records of the next run begin.
+    /// For each partition, the first offset of the next run's new input. It equals `to` unless this run is a repeat.
     pub next: Vec<u64>,
-    /// The run that this one repeats because of its dead letters.
+    /// If this run repeats an earlier run that had dead letters, the number of that earlier run.
     pub repeats: Option<u64>,
     /// The partition and offset of each chunk of the output.
     pub output: Vec<(u32, u64)>,
-    /// The chunks that a later run needs: the table `last`, or all lines of a run that has dead letters.
+    /// The positions of data that a later run needs. For SQL, this is the result, which the next run reads as the table
+    /// `last`. For programs with dead letters, it is the published lines, which a repeat must not publish again.
     pub kept: Vec<(u32, u64)>,
     /// The number of rows in the output.
     pub rows: u64,
@@ -66,11 +70,11 @@ pub struct Commit {
     pub rows_before: u64,
     /// The records for which a program has failed in this run.
     pub dead: Vec<DeadLetter>,
-    /// The number of dead letters of all runs that were not repeated.
+    /// The total number of dead letters in this run and earlier ones. A run that has been repeated no longer counts.
     pub dead_total: u64,
 }
 
-/// Returns the commits that have dead letters and were not repeated.
+/// Returns the commits of the runs that still need a retry: they have dead letters, and no later run has repeated them.
 #[must_use]
 pub fn unsettled(mut commits: Vec<Commit>) -> Vec<Commit> {
     let repeated: Vec<_> = commits.iter().filter_map(|commit| commit.repeats).collect();
@@ -81,9 +85,9 @@ pub fn unsettled(mut commits: Vec<Commit>) -> Vec<Commit> {
 /// An input for which a program has failed in every attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {
-    /// The command.
+    /// The command that failed.
     pub command: String,
-    /// The beginning of the line that `map` failed for, or of the key that `reduce` failed for.
+    /// The beginning of the input that caused the failure. The input is a line for `map`, and a key for `reduce`.
     pub record: String,
     /// The exit code; `None` if a signal or the timeout ended the process.
     pub exit_code: Option<i32>,
@@ -126,9 +130,9 @@ impl JobState {
 pub struct Status {
     /// When the status was written, in Unix milliseconds by the broker's clock.
     pub ts: u64,
-    /// The job. A server that takes over continues it from here.
+    /// The definition of the job. It is included so that a server that takes over can continue the job.
     pub job: Job,
-    /// The offset of the last order that was carried out for the job.
+    /// Identifies the last order (run, stop or retry) that was carried out for the job, by the offset of its record.
     pub order: u64,
     /// Whether the last order is a retry that is not finished.
     pub is_retrying: bool,
@@ -138,11 +142,11 @@ pub struct Status {
     pub runs: u64,
     /// The number of rows that all runs have published.
     pub rows: u64,
-    /// When the input offsets of the last published run were fixed, in Unix milliseconds.
+    /// When the last published run chose its input, in Unix milliseconds. It shows how recent the output is.
     pub answer_ts: Option<u64>,
     /// The positions of the output chunks of the last published run, if the job's target is the client.
     pub output: Vec<(u32, u64)>,
-    /// The number of dead letters.
+    /// The number of inputs for which a program has failed in every attempt (dead letters).
     pub dead: u64,
     /// How often a run or a program was started again after a failure.
     pub retries: u64,
@@ -212,7 +216,7 @@ impl Lease {
     /// How long a server still counts as present after its lease has expired. Another server may be about to take over.
     pub const GRACE_MS: u64 = 5_000;
 
-    /// Whether a server is present at the time `now_ms`.
+    /// Whether the server that wrote this lease still counts as running at the time `now_ms`.
     #[must_use]
     pub const fn is_live(&self, now_ms: u64) -> bool {
         let until_ms = self.ts.saturating_add(self.valid_ms).saturating_add(Self::GRACE_MS);
@@ -233,7 +237,7 @@ pub struct Worker {
     pub done: u64,
     /// The number of tasks that have failed.
     pub failed: u64,
-    /// The score from 0 to 100. The free worker with the highest score gets the next task.
+    /// The server's rating of this worker, from 0 to 100. The free worker with the highest score gets the next task.
     pub score: u8,
 }
 

@@ -151,7 +151,7 @@ pub enum Command<'a> {
         /// The visibility timeout in milliseconds; `None` for that of the queue.
         hold_ms: Option<u32>,
     },
-    /// Finishes messages of a queue.
+    /// Reports that messages were processed, so that they leave their queue.
     Done {
         /// The name of the queue.
         queue: &'a str,
@@ -187,7 +187,7 @@ pub enum Command<'a> {
     },
     /// Asks for the broker's time.
     Time,
-    /// Asks for the first offset of each partition that was written at or after a time.
+    /// Asks, for each partition, for the offset of the first record that was written at or after a given time.
     Since {
         /// The time in Unix milliseconds, by the broker's clock.
         ms: u64,

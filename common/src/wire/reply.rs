@@ -16,7 +16,8 @@ use crate::{BrokerId, Offset, PartitionId};
 pub enum Reply<'a> {
     /// The command is done.
     Ok,
-    /// An offset for each partition: the first that the consumer has not acknowledged, or the answer to SINCE.
+    /// An offset for each partition. After `REGISTER_CONSUMER`, it is the offset at which the consumer starts. After
+    /// SINCE, it is the first offset that was written at or after the given time.
     OkPositions(Vec<(PartitionId, Offset)>),
     /// A record is stored.
     Ack {

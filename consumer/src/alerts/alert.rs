@@ -1,4 +1,4 @@
-//! A change of an alert, with everything that a person or a program must know about it.
+//! Describes a change of an alert, such as its start or its end, for messages to people and for records at the broker.
 
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};

@@ -62,7 +62,7 @@ pub const CLOCK_SET_MS_MIN: u64 = 1_000;
 
 /// The state, the settings and the outputs of the rule engine.
 pub struct Parts {
-    /// The rules, with the state of every topic.
+    /// The rules, and the alert state of each topic under each rule.
     pub book: Book,
     /// The state that the consumer keeps between runs.
     pub memory: Memory,
@@ -104,7 +104,7 @@ type Newest = BTreeMap<PartitionId, (Topic, Offset)>;
 /// The rule engine: processes records, keeps the state of alerts, and notifies people.
 pub struct Engine {
     parts: Parts,
-    /// The rules of the rules file and the built-in rules.
+    /// The built-in rules and the rules from the rules file. Rules that users added at run time are not included.
     of_file: Vec<Rule>,
     subscriptions: Subscriptions,
     context: Context,
@@ -119,9 +119,9 @@ pub struct Engine {
     unacknowledged: Newest,
     /// Processed records (the newest of each partition) that are not acknowledged yet, because the broker must first
     /// store the alerts that they caused. If they were acknowledged earlier, a consumer that takes over could miss
-    /// these alerts. The `u64` is the sequence number after that of the last of these alerts.
+    /// these alerts. They wait until all alert records with a sequence number below the `u64` are stored.
     unrecorded: Option<(u64, Newest)>,
-    /// The ids of the unfinished messages that were handed to a sending task.
+    /// The ids of the messages that were handed to a sending task and are neither delivered nor given up yet.
     handed: HashSet<u64>,
     /// The ids of the messages that an earlier run, or another consumer of this name, may already have sent.
     doubtful: HashSet<u64>,

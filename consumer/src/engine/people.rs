@@ -83,7 +83,8 @@ impl Engine {
         }
     }
 
-    /// Mutes or unmutes alerts. Returns the rule and the topics that are affected.
+    /// Mutes or unmutes alerts. Returns the rule name and the topic pattern of the affected alerts, or `None` if the
+    /// action was ignored.
     pub(super) fn change_mutes(
         &mut self,
         action: Action,

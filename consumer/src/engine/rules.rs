@@ -9,7 +9,7 @@ use crate::alerts::Action;
 use crate::rules::added::{ADDED_MAX, Added};
 use crate::rules::{Rule, Rules};
 
-/// Whether the consumer's subscriptions were made for the rules in force.
+/// Whether the rules have changed since the consumer subscribed. New rules may need additional topics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Subscriptions {
     Current,

@@ -385,8 +385,8 @@ impl Engine {
     }
 }
 
-/// Returns the extra fields for the record that reports a delayed or failed message. `instead` names the fallback
-/// channels that send the message's alerts.
+/// Returns the extra fields for the record that reports a delayed or failed message. `instead` holds the unique names
+/// (references) of the fallback messages that report the same alerts.
 fn failure(reason: &str, instead: &BTreeSet<String>) -> Value {
     let mut failure = json!({ "reason": reason });
     if !instead.is_empty() {

@@ -7,7 +7,7 @@
 //! used to ask the delivery service whether it has the message, and lets a receiver recognize a repeat.
 //! The restored message describes the current state of the alert.
 //!
-//! Limits: if several messages about one alert wait for the same recipient, only the last is sent.
+//! If several messages about one alert wait for the same recipient, only the last is sent.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -75,7 +75,7 @@ impl Carrier {
         }
     }
 
-    /// Returns whether the delivery service offers a way to check that it has already received a given message.
+    /// Returns whether the delivery service can be asked if it has already received a given message.
     #[must_use]
     pub const fn looks_up(&self) -> bool {
         matches!(self, Self::Twilio(_))

@@ -37,7 +37,8 @@ const ALARM: Style = AnsiColor::Red.on_default().bold();
 const WARNING: Style = AnsiColor::Yellow.on_default().bold();
 const GOOD: Style = AnsiColor::Green.on_default().bold();
 
-/// Writes the lines for samples and alerts. The stream decides whether colours are written: see `anstream`.
+/// Writes the lines for samples and alerts. The lines contain colour codes, which the output stream may remove (see the
+/// crate `anstream`).
 pub struct Console {
     out: Box<dyn Write + Send>,
     output: Output,
@@ -115,7 +116,7 @@ impl Console {
         self.out.flush()
     }
 
-    /// Prints a line with an explanation.
+    /// Prints `text` as a line that is marked as a note.
     ///
     /// # Errors
     /// If the stream cannot be written.

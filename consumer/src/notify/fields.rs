@@ -41,7 +41,7 @@ const KNOWN: [(&str, &str, &str); 31] = [
     ("written_bytes_s", "write rate", "bytes/s"),
 ];
 
-/// The endings of field names, each with the unit that it means.
+/// The suffixes from which a field's unit is derived, each with that unit.
 const ENDINGS: [(&str, &str); 7] = [
     ("_percent", "percent"),
     ("_bytes_s", "bytes/s"),

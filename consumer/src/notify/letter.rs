@@ -56,6 +56,6 @@ pub struct Letter<'a> {
     pub consumer: &'a str,
     /// A text that identifies the message. No other message has the same one.
     pub reference: &'a str,
-    /// The address of the web page that shows more about the alerts.
+    /// A link to the web page, where the recipient can see more about the alerts.
     pub link: Option<&'a str>,
 }

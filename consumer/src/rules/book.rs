@@ -307,7 +307,7 @@ impl Book {
         self.states().map(|(_, _, state)| state.noted_ms()).max().unwrap_or_default()
     }
 
-    /// Returns the state of a topic under the rule with this name.
+    /// Returns the alert state that the rule called `rule` has for `topic`.
     #[must_use]
     pub fn state(&self, rule: &str, topic: &Topic) -> Option<&TopicState> {
         let mut states = self.topics.get(topic)?.iter();
@@ -352,8 +352,8 @@ impl Book {
         self.states().filter(|(_, _, state)| state.is_firing())
     }
 
-    /// Restores the saved state of a topic under a rule. If the rule was removed or no longer matches the topic, the
-    /// next call of `tick` ends any alert of this state.
+    /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
+    /// the next call of `tick` ends the alert.
     pub fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
         if !self.topics.contains_key(topic) {
             let mut fresh = self.fresh(topic);
@@ -386,7 +386,7 @@ impl Book {
         }
     }
 
-    /// Returns the states that must be written to the state file: those that are still needed after a restart.
+    /// Returns the alert states that are still needed after a restart. They are written to the state file.
     pub fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
         let gone = self.gone.iter().map(|(topic, rule, state)| (rule, topic, state));
         gone.chain(self.topics.iter().flat_map(move |(topic, states)| {
@@ -457,7 +457,7 @@ fn end_unheard(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<
     Some(Change { kind: Kind::Lapsed, audience: Audience::Quiet, ..change })
 }
 
-/// Returns a placeholder for a rule that is known only by its name.
+/// Returns a placeholder for a removed rule of which only the name is known, so that its alert can still be ended.
 fn stand_in(name: &str, topic: &Topic) -> Option<Rule> {
     Some(Rule {
         name: name.to_owned(),

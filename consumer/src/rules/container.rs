@@ -15,8 +15,7 @@ const INFO: &str = "info/docker/";
 const EVENTS: &str = "events/docker/";
 const CONSUMERS: &str = "consumers/";
 
-/// A container on a producer's machine. Each of the two names appears in topic names as one level, which
-/// is the text between two slashes.
+/// A container on a producer's machine. Each of the two names forms one level of a topic, so neither contains a slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Container {
     /// The name of the producer that watches the container.
@@ -88,11 +87,10 @@ pub fn source(topic: &Topic) -> &str {
     }
 }
 
-/// It is normal for some related topics to fall silent while `topic` still receives samples. Returns the common prefix
-/// of these related topics, or `None` if there are none. If `topic` is a container's `state`, the prefix covers the
-/// container's other metrics, because a stopped container reports only `state` and `restarts`. If `topic` is a
-/// machine's `disk`, the prefix covers the machine's file systems, because an unmounted file system is no longer
-/// measured.
+/// Returns the prefix of the topics that may fall silent while `topic` still receives samples, or `None` if there are
+/// no such topics. If `topic` is a container's `state`, the prefix covers the container's other metrics, because a
+/// stopped container reports only `state` and `restarts`. If `topic` is a machine's `disk`, the prefix covers the
+/// machine's file systems, because an unmounted file system is no longer measured.
 #[must_use]
 pub fn parts(topic: &Topic) -> Option<String> {
     if let Some(about) = About::of(topic) {

@@ -67,8 +67,8 @@ const HEALTHS: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 pub struct Labelled {
     /// The rules that the labels define.
     pub rules: Vec<Rule>,
-    /// The metrics and other properties, such as `memory` or `health`, for which a label defines a rule or says `off`.
-    /// Rules from other sources, such as the rules file, do not apply to these.
+    /// The metrics and other properties, such as `memory` or `health`, that have a label with a rule or with `off`. For
+    /// this container, all other rules on these properties are ignored, such as those in the rules file.
     pub own: BTreeSet<String>,
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,

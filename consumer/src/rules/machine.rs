@@ -56,8 +56,8 @@ const DISORDER_MS_MAX: u64 = 5_000;
 /// of the same problem.
 const WELL_MS_MAX: u64 = 12 * 3_600_000;
 
-/// How long reminders of a firing alert continue after its topic's last sample. During this time, the consumer assumes
-/// that the value is still beyond its limit.
+/// If the topic of a firing alert receives no more samples, reminders continue for this long. During this time, the
+/// consumer assumes that the value is still beyond its limit.
 const KNOWN_MS_MAX: u64 = 120_000;
 
 /// The way in which the state of an alert has changed.
@@ -107,7 +107,7 @@ pub struct Change {
     pub reason: Option<&'static str>,
 }
 
-/// A sample as a rule sees it.
+/// The data of one sample that is needed to evaluate one rule.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Reading<'a> {
     /// When the sample was measured, by the clock of the machine that measured it.
@@ -306,7 +306,7 @@ pub fn on_tick(
     (after, Some(change))
 }
 
-/// The condition and the timestamps needed to check one sample against a rule that compares numbers or words.
+/// The inputs for one step of the state machine: the rule's condition, and the times of the sample being checked.
 struct Run<'a> {
     at_ms: u64,
     now_ms: u64,

@@ -39,7 +39,7 @@ pub struct Named {
 /// The known names of containers.
 #[derive(Debug, Default)]
 pub struct Names {
-    /// The containers by producer and id.
+    /// The current name of each container. The key is the producer's name and the container's id.
     by_id: HashMap<(String, String), Container>,
     /// The old names of renamed containers. A name is removed from this set when a producer reports that a container
     /// has this name again.

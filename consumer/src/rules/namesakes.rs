@@ -29,7 +29,7 @@ const NAMES_MAX: usize = 10_000;
 /// The maximum number of processes (instances) that are distinguished under one producer name.
 const INSTANCES_MAX: usize = 16;
 
-/// The processes (instances) that sent samples under each producer name.
+/// Detects producers that share a name. For each producer name, it tracks the processes that have sent samples.
 #[derive(Debug, Default)]
 pub(super) struct Namesakes {
     names: HashMap<Topic, Name>,

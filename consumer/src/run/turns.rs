@@ -135,8 +135,8 @@ impl Shell {
         }
         match turns {
             // No broker has said yet which consumer with this id is active. `begin` sends the waiting alert messages
-            // anyway, because they may be urgent. If the brokers are down, no other consumer sends the same messages,
-            // because its lease would have expired by now.
+            // anyway, because they may be urgent. If the brokers are down, any other consumer's lease has expired by
+            // now, so the messages are not sent twice.
             Turns::Unknown if self.runs_for() > TAKEN_OVER_AFTER => {
                 let now_ms = self.now_ms();
                 self.engine.begin(now_ms);

@@ -1,8 +1,8 @@
 //! Finds the table that a name stands for, and stores the definitions of tables in the log.
 //!
-//! The newest record of `jobs/tables/NAME` is a [`Definition`]. It is empty if the table was dropped. Brokers write it
-//! again before retention would delete it. Nothing is cached, so a change is seen by the next statement on every
-//! machine.
+//! The newest record of `jobs/tables/NAME` is a [`Definition`]. The record is empty if the table was dropped. Brokers
+//! write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
+//! statement on every machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ use serde::{Deserialize, Serialize};
 use super::session::Session;
 use crate::log::{Encoding, TopicTable, builtin};
 
-/// The number of records of each partition from which the columns of a JSON table are derived.
+/// To infer the columns of a JSON table, up to this many records are read from each partition.
 const SAMPLE_RECORDS: u64 = 1_000;
 
 /// The definition of a table, from `CREATE EXTERNAL TABLE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Definition {
-    /// `aklight:///` and a pattern, a URL, or an absolute path.
+    /// Where the rows are stored: a URL, an absolute path, or `aklight:///` followed by a topic pattern.
     location: String,
     /// `CSV`, `JSON`, `PARQUET` or `ARROW`.
     format: String,
-    /// The name and the Arrow type of each column. It is empty if the files say which columns they have.
+    /// The name and the Arrow type of each column. The list is empty if the columns are inferred from the files.
     columns: Vec<(String, String)>,
     partitioned_by: Vec<String>,
     options: BTreeMap<String, String>,
@@ -53,7 +53,7 @@ impl Definition {
     }
 }
 
-/// Returns the pattern of a location in the log. A final slash stands for the topic and all topics below it.
+/// Parses `topics` as a topic pattern. A final slash stands for the topic and all topics below it.
 pub fn pattern_of(topics: &str) -> Result<Pattern> {
     let is_folder = topics.is_empty() || topics.ends_with('/');
     Ok(Pattern::new(&format!("{topics}{}", if is_folder { "#" } else { "" }))?)

@@ -1,4 +1,4 @@
-//! Computes the rows of one run, in this process or on workers.
+//! Computes the rows of one run (one computation of a job or query), in this process or on workers.
 //!
 //! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
 //! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
@@ -40,38 +40,38 @@ pub use stores::Files;
 /// The state that all runs of a process share.
 #[derive(Clone)]
 pub struct Engine {
-    /// The brokers.
+    /// The client that reads and writes the records about jobs at the brokers.
     pub journal: Journal,
     /// The local files that jobs may use.
     pub files: Files,
     /// The programs that jobs may run.
     pub programs: Programs,
-    /// The workers, if the process takes any.
+    /// Runs plans on workers. It is `None` if this process accepts no workers.
     pub scheduler: Option<Arc<Scheduler>>,
     memory: Arc<dyn MemoryPool>,
 }
 
-/// The input of one run.
+/// The input of one run, which is one computation of a job or query.
 pub struct Input<'a> {
     /// The folder from which relative paths start.
     pub dir: &'a Path,
-    /// The offsets.
+    /// The range of offsets that the run reads in each partition.
     pub window: Window,
     /// The value of `now()`, in Unix milliseconds.
     pub now_ms: u64,
-    /// Where the run notes its progress.
+    /// The counters in which the run records its progress.
     pub progress: Arc<Progress>,
 }
 
 /// The SQL of a run.
 pub struct Query<'a> {
-    /// The statements.
+    /// The SQL statements, separated by semicolons.
     pub sql: &'a str,
-    /// The table whose new records are the table `new`.
+    /// The name of a source table. The query sees the records added to it since the previous run as the table `new`.
     pub from: Option<&'a str>,
-    /// The table `last`.
+    /// The result of the job's previous run, which the query sees as the table `last`.
     pub last: Option<(SchemaRef, Vec<RecordBatch>)>,
-    /// Whether the result is computed twice.
+    /// Whether the result is computed a second time and compared with the first (`--verify`).
     pub verify: bool,
 }
 
@@ -82,11 +82,11 @@ pub enum Placement {
     Here,
     /// In this process, as one task.
     Serial,
-    /// On workers that have this many slots.
+    /// On workers. Holds their total number of slots, which is the number of tasks that they can run at once.
     Workers(usize),
 }
 
-/// Returns the settings of a runtime that can reach the log, S3 and files.
+/// Returns a builder for a DataFusion runtime that can access the log, S3 and local files.
 pub fn runtime(pool: Pool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
     let stores = stores::Stores(Arc::new(LogStore { pool, progress }));
     RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
@@ -102,7 +102,7 @@ impl Engine {
         Self { journal: Journal { pool }, files, programs, scheduler: None, memory }
     }
 
-    /// Returns the workers if there are any, and this process otherwise.
+    /// Chooses where a plan runs: on the workers if any are connected, and otherwise in this process.
     pub async fn best_place(&self) -> Placement {
         match &self.scheduler {
             Some(scheduler) => scheduler.slots().await.map_or(Placement::Here, Placement::Workers),
@@ -152,7 +152,7 @@ impl Engine {
         for statement in earlier {
             collect(self.run(input, query, statement, Placement::Here).await?).await?;
         }
-        // A job with `last` has little to do in each run. Workers would only delay it.
+        // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
         let suits =
             query.last.is_none() && self.session(input, Placement::Here)?.suits_workers(&statement);
         let place = if suits && !has_copied { self.best_place().await } else { Placement::Here };
@@ -186,7 +186,7 @@ impl Engine {
         self.execute(&session, SubmitPlan::Logical(plan), place).await
     }
 
-    /// Runs a plan in the place for which its session was created.
+    /// Runs a plan in this process or on workers, as `place` says. `session` must have been created for that `place`.
     pub async fn execute(
         &self,
         session: &Session,
@@ -206,7 +206,8 @@ impl Engine {
     }
 }
 
-/// Returns the function `now()` with a fixed value, so that a run which is repeated or verified has the same input.
+/// Creates the SQL function `now()`. It always returns the time `ms`, so that a run has the same input when it is
+/// repeated or verified.
 fn now(ms: u64) -> ScalarUDF {
     let zone: Option<Arc<str>> = Some("+00:00".into());
     let kind = DataType::Timestamp(TimeUnit::Nanosecond, zone.clone());

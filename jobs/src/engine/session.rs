@@ -1,7 +1,7 @@
 //! Plans the statements of one run.
 //!
-//! Every location that a statement names passes [`Session::locate`]. Statements that could reach a file in another way,
-//! such as `SET`, are refused.
+//! [`Session::locate`] checks every path and URL that a statement names. Statements that could reach a file in another
+//! way, such as `SET`, are refused.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::log::{Snapshot, TopicTable};
 
 /// The tables, functions and settings of one run.
 pub struct Session {
-    /// The engine's own session.
+    /// DataFusion's session.
     pub context: SessionContext,
     /// The offsets that the run reads.
     pub snapshot: Arc<Snapshot>,
@@ -30,7 +30,7 @@ pub struct Session {
     pub(super) dir: PathBuf,
 }
 
-/// Splits a text into statements. There is at least one.
+/// Parses SQL. Returns all statements but the last, and the last one. A text without a statement is an error.
 pub fn parse(sql: &str) -> Result<(Vec<Statement>, Statement)> {
     let mut statements = Vec::from(DFParser::parse_sql(sql)?);
     let last = statements.pop().context("the query is empty")?;
@@ -48,7 +48,8 @@ impl Session {
         self.engine.files.locate(&self.dir, location)
     }
 
-    /// Returns the plan of a statement. A statement that changes a definition is carried out, and has an empty plan.
+    /// Returns the plan of a statement. A statement that creates or drops a table is executed here, and gets a plan
+    /// that returns no rows.
     pub async fn plan(&self, mut statement: Statement) -> Result<LogicalPlan> {
         let (mut names, is_definition) = (Vec::new(), self.prepare(&mut statement)?);
         if matches!(&statement, Statement::Statement(it) if matches!(**it, ast::Statement::ShowTables { .. }))
@@ -87,7 +88,8 @@ impl Session {
         Ok(self.context.read_empty()?.limit(0, Some(0))?.into_unoptimized_plan())
     }
 
-    /// Checks the kind of a statement, and resolves the target of a COPY. Returns whether it changes a definition.
+    /// Refuses unsupported statements, and resolves the target of a COPY. Returns whether the statement creates or
+    /// drops a table.
     fn prepare(&self, statement: &mut Statement) -> Result<bool> {
         const KINDS: &str = "the statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
                              SHOW TABLES, DESCRIBE and EXPLAIN";
@@ -111,12 +113,12 @@ impl Session {
         Ok(false)
     }
 
-    /// Refuses a COPY into a folder that already has files. The engine gives its files random names, so a repeated
+    /// Refuses a COPY into a folder that already has files. DataFusion gives its files random names, so a repeated
     /// export would store every row twice.
     async fn check_is_empty(&self, target: &str) -> Result<()> {
         let url = ListingTableUrl::parse(target)?;
         let store = self.context.runtime_env().object_store(&url)?;
-        // A target that is a file has no files below it. It is replaced.
+        // If the target is a single file, the listing is empty. The COPY is then allowed, and replaces that file.
         if let Some(Ok(file)) = store.list(Some(url.prefix())).next().await {
             let name = file.location.filename().unwrap_or_default();
             bail!(
@@ -136,7 +138,7 @@ impl Session {
         is_query(statement) && !names.is_empty() && !names.iter().any(|name| self.is_function(name))
     }
 
-    /// Defines the table `new`, which holds the records of the table `from` since the previous run.
+    /// Defines the table `new`. It holds the records that were added to the table `from` since the previous run.
     pub async fn define_new(&self, from: &str) -> Result<()> {
         let table: Arc<dyn TableProvider> = self.table(from).await?;
         let table =

@@ -1,4 +1,4 @@
-//! The places that a job can read and write: the log, S3, and the local files that the process was allowed.
+//! The storage that a job can access: the log, S3, and those local files that the process's settings permit.
 
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
@@ -86,7 +86,7 @@ impl Files {
             _ => {}
         }
         let path = path.to_str().context("a path must be UTF-8")?;
-        // The engine takes a path that ends with a slash for a folder.
+        // A final slash is kept, because it tells DataFusion that the path is a folder.
         Ok(format!(
             "{}{}",
             path.trim_end_matches('/'),

@@ -13,7 +13,7 @@ use super::piece::label_column;
 use super::snapshot::Snapshot;
 use super::table::{Encoding, TopicTable};
 
-/// The schema of the tables of metrics.
+/// The name of the SQL schema that holds the tables of metrics, as in `metrics.cpu`.
 pub const METRICS: &str = "metrics";
 
 /// The built-in tables that do not belong to one [`Metric`]. Each has a name, a topic pattern and its extra columns.
@@ -32,15 +32,15 @@ const OTHERS: [(&str, &str, &str); 4] = [
     ("alerts", "alerts/#", "rule state severity text since consumer acknowledged_by"),
 ];
 
-/// The columns with texts. The others hold numbers.
+/// The names of the built-in columns that hold text. The others hold numbers or timestamps.
 const TEXTS: &str = "topic producer container unit mount type event image health last_output rule state \
     severity text consumer acknowledged_by engine_error";
 
-/// The endings of the names of columns with whole numbers.
+/// A built-in column holds integers if its name ends with one of these suffixes.
 const WHOLE: &str =
     "bytes _us errors dropped limit restarts exit_code oom_killed failed containers refused";
 
-/// Returns the name and the topics of each table.
+/// Returns the name of each built-in table, and a description of the topics that it reads.
 pub fn names() -> impl Iterator<Item = (String, String)> {
     let metrics = Metric::OF_CONTAINERS.into_iter().chain([Metric::Cost]).map(Metric::name);
     let metrics =
@@ -51,7 +51,8 @@ pub fn names() -> impl Iterator<Item = (String, String)> {
         .chain(OTHERS.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
 }
 
-/// Returns the table with this name. `metrics.shop` is the table of a user's own numbers below `metrics/shop`.
+/// Returns the built-in table with this name, if there is one. Users' own samples have tables too: for example,
+/// `metrics.shop` reads the topics below `metrics/shop`.
 pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicTable>> {
     let level = name.strip_prefix(METRICS).and_then(|rest| rest.strip_prefix('.'));
     let (patterns, further): (_, Vec<_>) = if let Some(metric) = level.and_then(Metric::named) {
@@ -85,7 +86,8 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
     }))
 }
 
-/// Returns the fields of a metric's samples. [`Metric::about`] lists only the fields that alert rules can compare.
+/// Returns the fields of a metric's samples. [`Metric::about`] lists only the fields that alert rules can compare, so
+/// the others are added here.
 fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
     let more = match metric {
         Metric::State => "state health exit_code oom_killed failed",
@@ -105,7 +107,7 @@ fn column(name: &str) -> Field {
     Field::new(name, kind, true)
 }
 
-/// Returns a column for each plain field of a user's sample, and for each label of a series.
+/// Returns a column for each number, text or boolean in a user's sample, and for each label of a time series.
 fn columns_in(payload: &[u8]) -> impl Iterator<Item = Field> {
     let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
     let Description { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Finds the topics and offsets that can hold the rows for which a query's filters are true.
+//! Uses the filters of a query to skip the topics and offsets that cannot hold matching rows.
 //!
 //! The engine applies the filters again, so reading too much is only slow. Reading too little would be a wrong answer.
 //!
@@ -26,17 +26,20 @@ use super::piece::{Labels, Sample};
 /// How far a machine's clock may be ahead of the broker's, in milliseconds.
 const AHEAD_MS: u64 = 5 * 60_000;
 
-/// How long a sample normally takes at most to reach the log, in milliseconds. Later ones are found too, at a higher
-/// cost.
+/// A sample normally reaches the log within this many milliseconds. A query also finds samples that took longer, but
+/// must then read more of the log.
 const DELAY_MS: u64 = 60_000;
 
-/// Up to this many topics are read one by one. Each of them costs a walk through the log's index.
+/// If at most this many topics pass a query's filters, each is read separately, which costs one pass over the log's
+/// index per topic. Otherwise the table's whole pattern is read.
 const SINGLE_TOPICS_MAX: usize = 4;
 
-/// Up to this many topics are checked for late samples. With more, the log is read to its end.
+/// A query with an upper time limit can stop reading early if no topic has late samples. If it reads more than this
+/// many topics, it skips that check and reads the log to its end.
 const CHECKED_TOPICS_MAX: usize = 1_000;
 
-/// Applies the filters that need only the topic. Returns the patterns to read, and the topics that pass.
+/// Selects topics from `all` by the query's filters on the columns `topic`, `producer` and `container`. Returns the
+/// patterns to read, and the topics that pass.
 pub fn topics(
     state: &dyn Session,
     filters: &[Expr],
@@ -69,7 +72,7 @@ pub fn topics(
     Ok((patterns.collect::<Result<_, _>>()?, passing))
 }
 
-/// Applies the filters on `time` to the offsets of each partition.
+/// Narrows the range of offsets of each partition, using the query's filters on the column `time`.
 pub async fn offsets(
     pool: &Pool,
     filters: &[Expr],
@@ -102,8 +105,8 @@ pub async fn offsets(
     Ok(offsets)
 }
 
-/// Returns the first offset of each partition since the time `ms`. The result is empty if the broker is too old to
-/// know the SINCE command.
+/// Returns, for each partition, the offset of the first record that arrived at or after the time `ms`. The result is
+/// empty if the broker is too old to know the SINCE command.
 async fn since(pool: &Pool, ms: u64) -> Result<Vec<Offset>> {
     match pool.since(ms).await {
         Err(ClientError::Refused(error)) if error.code == ErrorCode::BadCommand => Ok(Vec::new()),
@@ -111,7 +114,7 @@ async fn since(pool: &Pool, ms: u64) -> Result<Vec<Offset>> {
     }
 }
 
-/// Whether a sample at or after `offset` may have been measured at or before `ms`.
+/// Whether the log may hold late samples of `topics`: measured by the time `ms`, but stored at `offset` or later.
 async fn has_late(
     pool: &Pool,
     topics: &[TopicCount],
@@ -130,7 +133,7 @@ async fn has_late(
     Ok(false)
 }
 
-/// Returns the operator and the Unix milliseconds of a filter that compares `time` with a constant.
+/// If `filter` compares the column `time` with a constant, returns the operator and the constant in Unix milliseconds.
 fn bound(filter: &Expr) -> Option<(Operator, u64)> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
     let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Gt | GtEq | Lt | LtEq), right }) =

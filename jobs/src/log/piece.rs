@@ -1,4 +1,4 @@
-//! A range of records as a file: its path, and its lines.
+//! Presents a range of records (a piece) as a file. The path says which records it holds, and each record is a line.
 //!
 //! The path is `SHAPE/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written
 //! as `_` and two hexadecimal digits, because the libraries on the way to a worker treat `%` and `/` specially.
@@ -12,16 +12,17 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The records that match a pattern in a range of offsets of one partition.
+/// A part of the log that the SQL engine reads as one file. It covers a range of offsets in one partition, and holds
+/// only the records whose topics match a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// How a record becomes a line.
     pub shape: Shape,
-    /// The topics.
+    /// The pattern of the topics whose records are included.
     pub pattern: Pattern,
-    /// The partition.
+    /// The partition that holds the records.
     pub partition: u32,
-    /// The offsets.
+    /// The range of offsets within the partition.
     pub offsets: Range<u64>,
 }
 
@@ -38,7 +39,7 @@ pub enum Shape {
 }
 
 impl Piece {
-    /// Returns the path of the file.
+    /// Returns the file path under which the SQL engine reads this piece. The path encodes all fields of the piece.
     pub fn path(&self) -> String {
         let shape = match self.shape {
             Shape::Plain => "plain".to_owned(),
@@ -73,7 +74,7 @@ impl Piece {
 }
 
 impl Shape {
-    /// Appends the line of a record.
+    /// Converts a record to a line, and appends the line to `out`.
     pub fn write(self, out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
         match self {
             Self::Plain => out.extend_from_slice(payload.strip_suffix(b"\n").unwrap_or(payload)),
@@ -110,7 +111,7 @@ impl Shape {
     }
 }
 
-/// Appends each label of a series as a field of its own, with a comma after it.
+/// Appends each label of a time series to `out` as a JSON field, followed by a comma.
 fn write_labels(out: &mut Vec<u8>, payload: &[u8]) {
     let Description { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
     for (name, value) in labels {
@@ -118,7 +119,8 @@ fn write_labels(out: &mut Vec<u8>, payload: &[u8]) {
     }
 }
 
-/// Returns the column for a label of a series. A label gets a prefix if its name has another meaning in the table.
+/// Returns the column name for a label of a time series. The prefix `label_` is added if the label's name is reserved
+/// for another column or field.
 pub fn label_column(name: String) -> String {
     let taken =
         "ts time value unit topic producer container metric type interval_ms labels late deltas";
@@ -142,7 +144,7 @@ fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
 /// The fields that all samples share.
 #[derive(Deserialize)]
 pub struct Sample {
-    /// When it was measured, in Unix milliseconds.
+    /// When the sample was measured, in Unix milliseconds.
     pub ts: Option<i64>,
     /// The value is not used. It is parsed only to check its type.
     #[serde(rename = "value")]
@@ -160,7 +162,7 @@ impl Sample {
 /// The columns that come from the topic of a record. MONITORING.md describes the topics.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Labels<'a> {
-    /// The topic. For an alert it is the topic of the sample.
+    /// The record's topic. For an alert, this is the topic that the alert is about, without `alerts/{rule}/`.
     pub topic: &'a str,
     /// The name of the producer, if the topic belongs to an AKLight producer.
     pub producer: Option<&'a str>,
@@ -169,7 +171,7 @@ pub struct Labels<'a> {
 }
 
 impl<'a> Labels<'a> {
-    /// Returns the labels of a topic.
+    /// Derives the columns from the name of a topic.
     pub fn of(topic: &'a str) -> Self {
         let of_alert = topic.strip_prefix("alerts/").and_then(|rest| rest.split_once('/'));
         let topic = of_alert.map_or(topic, |(_rule, sample)| sample);

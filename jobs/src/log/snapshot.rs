@@ -11,26 +11,26 @@ use tokio::sync::OnceCell;
 use super::piece::{Piece, Shape};
 use crate::progress::Progress;
 
-/// The smallest number of offsets that is worth a piece of its own.
+/// A range of offsets is not cut into pieces that are shorter than this. The SQL engine reads each piece as a file.
 const PIECE_OFFSETS_MIN: u64 = 50_000;
 
-/// The number of pieces of a partition for each task. A table may fill only a part of a partition, and its records
-/// should still be spread over all tasks.
+/// A partition is cut into at most this many pieces per task. With several pieces per task, all tasks get work even if
+/// a table's records lie in only a part of the partition.
 const PIECES_PER_TASK: u64 = 8;
 
-/// The input of a run, as an offset for each partition.
+/// The range of offsets that one run of a job reads. Each list has one offset per partition.
 #[derive(Debug, Clone, Default)]
 pub struct Window {
-    /// Where the new records begin. If it is empty, all records are new.
+    /// The first offsets that the job's previous run did not read. If the list is empty, all records count as new.
     pub from: Vec<u64>,
     /// The end offsets. If the list is empty, the run uses the ends of the log at the time of its first read.
     pub to: Vec<u64>,
 }
 
-/// The log as one run sees it.
+/// A view of the log with fixed end offsets, so that all tables of one run read up to the same point.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// The connections.
+    /// The connections to the brokers.
     pub pool: Pool,
     /// The progress of the run.
     pub progress: Arc<Progress>,
@@ -40,12 +40,13 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Creates the snapshot of a window.
+    /// Creates a snapshot that is limited to the offsets in `window`.
     pub fn new(pool: Pool, window: Window, progress: Arc<Progress>) -> Self {
         Self { pool, progress, window, partitions: OnceCell::new() }
     }
 
-    /// Returns the offsets to read in each partition: all that are kept, or only the new ones.
+    /// Returns the range of offsets to read in each partition. If `only_new` is set, a range begins where the previous
+    /// run ended, and otherwise at the oldest stored record.
     pub async fn offsets(&self, only_new: bool) -> Result<Vec<Range<u64>>> {
         let partitions = self.partitions.get_or_try_init(|| self.pool.partitions()).await?;
         let range = |(at, &PartitionInfo { id, start, end, .. }): (usize, _)| {
@@ -60,7 +61,8 @@ impl Snapshot {
         partitions.iter().enumerate().map(range).collect()
     }
 
-    /// Cuts ranges of offsets into pieces, and deals them out to at most `tasks` tasks. There is at least one task.
+    /// Cuts ranges of offsets into pieces, and distributes them round-robin over at most `tasks` tasks. Returns one
+    /// list of pieces per task, and always at least one list.
     pub fn deal(
         &self,
         shape: Shape,

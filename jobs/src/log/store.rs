@@ -20,20 +20,21 @@ use super::piece::Piece;
 use crate::failure;
 use crate::progress::Progress;
 
-/// The URL of the store in a plan.
+/// The URL by which query plans refer to the log as an object store.
 pub const LOG_URL: &str = "aklight://log";
 
-/// The limits of the number of records in one FETCH. A FETCH has no end offset, so it may return records after the
-/// piece. The number therefore starts small, and doubles with each FETCH until the piece is read.
+/// How many records one FETCH asks for. A FETCH has no end offset, so it may return records beyond the range being
+/// read. To waste little, the number starts at the minimum and doubles with each FETCH.
 const FETCH_RECORDS: std::ops::RangeInclusive<u64> = 256..=16_384;
 
-/// The size that a FETCH should not exceed, in bytes. After a larger reply, the number of records is halved.
+/// The size that a FETCH should not exceed, in bytes. After a larger reply, the next FETCH asks for half as many
+/// records.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 
 /// The log as an object store that can only be read.
 #[derive(Debug)]
 pub struct LogStore {
-    /// The connections.
+    /// The connections to the brokers.
     pub pool: Pool,
     /// Counts the pieces that were read.
     pub progress: Arc<Progress>,

@@ -1,4 +1,5 @@
-//! A table whose rows are records. A scan of it is an ordinary scan of CSV or JSON files, whose files are pieces.
+//! A table whose rows are records of the log. DataFusion scans it like CSV or JSON files. Each of these files is a
+//! piece, which is a range of records.
 
 use std::sync::Arc;
 
@@ -41,20 +42,21 @@ pub enum Encoding {
 /// A table over the records of some topics.
 #[derive(Debug, Clone)]
 pub struct TopicTable {
-    /// The topics. No topic matches two of the patterns.
+    /// The patterns of the topics that the table reads. No topic matches two of the patterns.
     pub patterns: Vec<Pattern>,
     /// The format of the payloads.
     pub encoding: Encoding,
     /// The columns.
     pub schema: SchemaRef,
-    /// The offsets.
+    /// The view of the log, which determines the offsets that are read.
     pub snapshot: Arc<Snapshot>,
-    /// Whether the table has only the records since the previous run.
+    /// Whether the table holds only the records that were added since the job's previous run.
     pub only_new: bool,
 }
 
 impl TopicTable {
-    /// Returns the pieces of each task, and an estimate of the number of records in them.
+    /// Divides a scan among tasks. Returns the pieces of the log that each task reads, and an estimate of the total
+    /// number of records.
     async fn tasks(
         &self,
         state: &dyn Session,

@@ -1,7 +1,8 @@
 //! Finds the records for which a program fails, and processes all others.
 //!
-//! The output of a process counts only if it succeeds. After a failure the input is tried once more, and then in
-//! halves, until a single unit is left. A unit is a line for `map`, and all lines of a key for `reduce`.
+//! The output of a process counts only if it succeeds. After a failure, the whole input is tried once more. Then each
+//! failing part is split in halves, until it is a single unit. A unit is a line for `map`, and all lines of a key for
+//! `reduce`.
 
 use aklight_common::jobs::DeadLetter;
 use anyhow::{Result, bail, ensure};
@@ -9,22 +10,22 @@ use anyhow::{Result, bail, ensure};
 use super::process::{Failure, Program};
 use super::{DEAD_LETTERS_MAX, Role, key_of};
 
-/// A program that fails for this many units, and has not succeeded once, is treated as broken. Finding every failing
-/// unit would take hours.
+/// A program is treated as broken if it fails for more than this many lines or keys without succeeding once. Finding
+/// every failing line or key would take hours.
 const FAILURES_IN_A_ROW_MAX: usize = 20;
 
-/// The number of characters that a dead letter keeps of its record, and of the error. All dead letters of a run must
-/// fit into its commit.
+/// A dead letter reports a record for which a program fails. Each of its texts is cut to this many characters, because
+/// all dead letters of a run must fit into the run's commit record.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The result of running a program over an input.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The lines that it has written.
+    /// The lines that the program has written.
     pub output: Vec<u8>,
-    /// The units for which it fails.
+    /// One dead letter for each line (in `map`) or key (in `reduce`) for which the program fails.
     pub dead: Vec<DeadLetter>,
-    /// Whether it was started again after a failure.
+    /// Whether the program was started again after a failure.
     pub was_retried: bool,
 }
 
@@ -79,7 +80,8 @@ fn short(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).collect()
 }
 
-/// Returns the position at which each unit begins, and the end of the input.
+/// Returns the positions at which the input may be split, including its start and its end. For `map`, every line begins
+/// a new part. For `reduce`, every new key does.
 fn bounds(role: Role, input: &[u8]) -> Vec<usize> {
     let (mut bounds, mut at, mut last_key) = (Vec::new(), 0, None);
     for line in input.split_inclusive(|byte| *byte == b'\n') {
@@ -100,8 +102,8 @@ mod tests {
     use super::*;
     use crate::programs::Programs;
 
-    /// Returns a folder with the shell script `program`. A child process writes the script. If this process had it
-    /// open while another test forks, the script could not be started.
+    /// Returns a folder with the shell script `program`. A child process writes the script. If this process wrote it, a
+    /// fork in another test could inherit the open file, and the script could not be started.
     fn folder_with(script: &str) -> (tempfile::TempDir, Programs) {
         let folder = tempfile::tempdir().expect("a folder");
         let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;

@@ -2,7 +2,8 @@
 //!
 //! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does.
 //! The engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`]
-//! finds the lines for which it fails. Dead letters travel with the lines, so only those of the committed run count.
+//! finds the lines for which it fails. Each such line is reported as a dead letter. Dead letters are part of the plan's
+//! output, so they count only if the run is committed.
 
 mod halving;
 mod operator;
@@ -32,15 +33,16 @@ pub use operator::Codec;
 use operator::{ProgramExec, Step};
 pub use process::Programs;
 
-/// The maximum number of dead letters of a run. With more, the program or the input is probably the wrong one.
+/// A run fails if its programs fail for more than this many records (dead letters). The user has then probably chosen
+/// the wrong program or input.
 const DEAD_LETTERS_MAX: usize = 1_000;
 
 /// The role of a program in a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It reads the records.
+    /// The program reads the job's input.
     Map,
-    /// It reads the sorted output of `map`.
+    /// The program reads the sorted output of `map`.
     Reduce,
 }
 
@@ -53,11 +55,11 @@ enum Note {
 
 /// The programs of a job.
 pub struct Pipeline<'a> {
-    /// A pattern of topics, or the location of files.
+    /// The input: a pattern of topics, or the location of files.
     pub from: &'a str,
-    /// The command of `map`.
+    /// The name of the program that reads the input.
     pub map: &'a str,
-    /// The command of `reduce`.
+    /// The name of the program that reads the sorted output of `map`, if the job has one.
     pub reduce: Option<&'a str>,
     /// How long one process may run, in milliseconds.
     pub timeout_ms: u64,
@@ -68,7 +70,7 @@ pub struct Pipeline<'a> {
 pub struct Lines {
     /// The lines, without their line breaks. They are sorted if the job has `reduce`.
     pub lines: Vec<Vec<u8>>,
-    /// The dead letters.
+    /// The records for which a program has failed, each with its error.
     pub dead: Vec<DeadLetter>,
     /// How often a program was started again after a failure.
     pub retries: u64,
@@ -143,7 +145,7 @@ impl Pipeline<'_> {
         Ok(ProgramExec::over(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
     }
 
-    /// Returns the URLs of the input of each task. There is at least one task.
+    /// Divides the input among at most `tasks` tasks. Returns one list of URLs per task, and always at least one list.
     async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
         match Target::of(self.from) {
             Target::Topic(topics) => {
@@ -165,7 +167,7 @@ impl Pipeline<'_> {
                 let mut dealt = vec![Vec::new(); tasks.min(files.len())];
                 for (task, file) in (0..dealt.len()).cycle().zip(files) {
                     let mut url = url::Url::parse(folder.object_store().as_str())?;
-                    // A name may contain a backslash or a percent sign, which mean something else in a URL.
+                    // Adding the path segment by segment escapes any backslash or percent sign in a name.
                     url.path_segments_mut()
                         .ok()
                         .context("the URL has no path")?

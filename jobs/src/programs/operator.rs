@@ -1,4 +1,4 @@
-//! The operator of a plan that runs a program, and the codec that sends it to workers.
+//! A DataFusion operator that runs a user's program, and the codec that serializes this operator for workers.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -29,14 +29,16 @@ use super::process::{Program, Programs};
 use super::{Note, Role, halving, key_of};
 use crate::failure;
 
-/// The size of the input after which a task starts another process, in bytes. The input is kept in memory for retries.
+/// A task passes about this many bytes of input to one process of the program, and then starts another process. The
+/// size is limited because the input is kept in memory for retries.
 const PROCESS_BYTES: usize = 64 << 20;
 
-/// The limits of a batch of output. A batch must fit into one message between workers.
+/// The maximum rows and bytes in a batch of output. A batch must fit into one message between workers.
 const BATCH_ROWS: usize = 8_192;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The prefix of an encoded [`Step`]. No message of Ballista's own operators begins with a zero byte.
+/// The prefix that marks an encoded [`Step`]. It is unambiguous, because Ballista's own encoded operators never begin
+/// with a zero byte.
 const MARK: &[u8] = b"\0program";
 
 /// The output of the operator. A row is a line with its key, or a [`Note`] as JSON.
@@ -50,14 +52,14 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
 pub struct Step {
     /// Whether the program is `map` or `reduce`, which determines its input.
     pub role: Role,
-    /// The command.
+    /// The name of the program, as written in the job.
     pub command: String,
     /// How long one process may run, in milliseconds.
     pub timeout_ms: u64,
 }
 
-/// Runs a program in each task. The input of `map` is the URLs of files. That of `reduce` is the sorted output of
-/// `map`.
+/// The operator that runs a program in each task. For `map`, its input rows are the URLs of the files to read. For
+/// `reduce`, they are the sorted output of `map`.
 #[derive(Debug)]
 pub struct ProgramExec {
     step: Step,
@@ -87,7 +89,7 @@ impl ProgramExec {
 struct Task {
     program: Program,
     role: Role,
-    /// The lines that wait for a process.
+    /// The input lines that have not been passed to the program yet.
     lines: Vec<u8>,
     output: Sender<PlanResult<RecordBatch>>,
 }
@@ -243,7 +245,7 @@ pub struct Codec {
 }
 
 impl Codec {
-    /// Creates the codec of a process.
+    /// Creates the codec. The operators that it decodes look up their programs in `programs`.
     pub fn shared(programs: Programs) -> Arc<dyn PhysicalExtensionCodec> {
         Arc::new(Self { programs, others: BallistaPhysicalExtensionCodec::default() })
     }

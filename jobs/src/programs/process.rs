@@ -14,14 +14,14 @@ use tokio::process::Command;
 /// The maximum output of one process, in bytes. It is kept in memory until the process has succeeded.
 const OUTPUT_BYTES_MAX: u64 = 1 << 30;
 
-/// The number of bytes that are kept of the end of standard error.
+/// Only this many bytes at the end of a process's standard error are kept.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
-/// The folder whose programs jobs may run, if there is one. Its path is absolute.
+/// The absolute path of the folder with the programs that jobs may run. If it is `None`, jobs may run no programs.
 #[derive(Debug, Clone)]
 pub struct Programs(pub Option<PathBuf>);
 
-/// A program.
+/// A user's program that was found in the program folder, with the time limit for one process.
 #[derive(Debug)]
 pub struct Program {
     /// The name of the program, as written in the job.
@@ -42,7 +42,8 @@ pub struct Failure {
 impl Programs {
     /// Returns the program with this name.
     ///
-    /// A job cannot give arguments. They would reach the interpreter of a script, and `awk -f FILE` runs any file.
+    /// A job cannot pass arguments to a program. If the program is a script, its interpreter would receive them. An
+    /// argument such as awk's `-f FILE` could then run any file.
     pub fn find(&self, command: &str, timeout: Duration) -> Result<Program> {
         let name = command.strip_prefix("./").unwrap_or(command);
         let folder = self
@@ -87,7 +88,7 @@ impl Program {
             return Ok(Err(Failure { exit_code: None, error }));
         };
         let (status, output, error) = ended?;
-        // The group must not be killed now. The process has ended, so its id may be reused.
+        // Dropping `group` must no longer kill the process group. The process has ended, so its id may be reused.
         group.0 = None;
         let error = status.signal().map_or(error, |signal| format!("killed by signal {signal}"));
         Ok(if status.success() {
@@ -120,7 +121,7 @@ async fn last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
     Ok(String::from_utf8_lossy(&end).trim_end().lines().last().unwrap_or_default().to_owned())
 }
 
-/// Kills a process and its children when it is dropped: after a timeout, or when the job is stopped.
+/// A guard that kills a process and its children on drop. This happens after a timeout, or when the job is stopped.
 struct Group(Option<u32>);
 
 impl Drop for Group {

@@ -1,4 +1,4 @@
-//! Computes the output of one run, as the bytes that its target gets.
+//! Computes the output of one run, as the bytes that are sent to the job's target: a topic, a file or the client.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -27,9 +27,9 @@ pub struct Output {
     pub rows: u64,
     /// The data that a later run needs. [`Commit::kept`] describes it.
     pub kept: Vec<u8>,
-    /// The dead letters.
+    /// The records for which a program has failed, each with its error.
     pub dead: Vec<DeadLetter>,
-    /// How often a program was started again.
+    /// How often a program was started again after a failure.
     pub retries: u64,
 }
 
@@ -71,12 +71,12 @@ pub async fn compute(
     }
 }
 
-/// The commits on which a run builds.
+/// The earlier commits that a run depends on. A commit is the stored result of one run of the job.
 #[derive(Clone, Copy)]
 pub struct Earlier<'a> {
     /// The last commit of the job.
     pub previous: Option<&'a Commit>,
-    /// The commit whose run is repeated because of its dead letters.
+    /// Set if this run repeats an earlier run in which a program failed for some records. Holds that run's commit.
     pub repeated: Option<&'a Commit>,
 }
 
@@ -100,7 +100,7 @@ async fn query(engine: &Engine, job: &Job, input: &Input<'_>, query: &Query<'_>)
     Ok(Output { bytes: bytes.0, rows, kept: kept.0, ..Output::default() })
 }
 
-/// Converts rows of a result to the columns of the table `last`.
+/// Casts result rows to the column types of the table `last`, through which the next run reads this result.
 fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     let (has, needs) = (batch.num_columns(), schema.fields().len());
     ensure!(has == needs, "the query has {has} columns, but last has {needs}");
@@ -144,7 +144,8 @@ struct Limited(Vec<u8>);
 
 impl Write for Limited {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The writer of CSV panics if a flush fails, so only the write that crosses the limit reports it.
+        // Only the write that crosses the limit returns an error. Later writes succeed, because the CSV writer panics
+        // if a flush fails.
         let was_within = self.0.len() <= OUTPUT_BYTES_MAX;
         self.0.extend_from_slice(bytes);
         if was_within && self.0.len() > OUTPUT_BYTES_MAX {

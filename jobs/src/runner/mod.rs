@@ -10,7 +10,7 @@
 //! | before the commit | computes the run again |
 //! | after the commit | publishes the same staged rows under the same sequences |
 //!
-//! Two processes may run a job at the same time. Both then continue from the commit that has won.
+//! Two processes may run a job at the same time. Both then continue from the commit that was stored first.
 
 mod compute;
 
@@ -39,20 +39,21 @@ use compute::{Earlier, compute};
 /// The pauses before a run is repeated after a temporary failure.
 const PAUSES: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// The number of temporary failures in a row after which a job fails, unless it is continuous. Their pauses add up to
-/// two minutes.
+/// A job that runs only once fails after this many temporary failures in a row. The pauses between these attempts add
+/// up to two minutes. A continuous job keeps trying.
 const FAILURES_MAX: u32 = 30;
 
-/// The time between two checks whether the progress must be written.
+/// How often a run's progress is checked. If it has changed, the job's status is written to the log.
 const REPORT: Duration = Duration::from_millis(250);
 
-/// The maximum size of a row for a topic, in bytes. Escapes may double it.
+/// The maximum size in bytes of a row that is published to a topic. It is just under half of a protocol line, because
+/// escaping may double the row's size.
 const ROW_BYTES_MAX: usize = LINE_BYTES_MAX / 2 - 1_024;
 
 /// The maximum length of the error in a status, in characters.
 const ERROR_CHARS_MAX: usize = 4_000;
 
-/// One job in one process.
+/// Runs one job in this process, and keeps the job's status.
 pub struct Runner {
     engine: Engine,
     job: Job,
@@ -131,7 +132,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Continues the job from its last commit. Returns when a job that runs once is published.
+    /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
+    /// continuous job, returns only after an error.
     async fn work(&self) -> Result<()> {
         let (journal, status) = (&self.engine.journal, self.status());
         // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
@@ -151,7 +153,8 @@ impl Runner {
         if status.is_retrying {
             last = self.repeat_dead(last).await?;
         }
-        // The first run after an order starts at once, because the client is waiting for its result.
+        // If a client has just started or retried the job, the first run starts at once, because the client is waiting
+        // for the result.
         let mut is_ordered =
             status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
         loop {
@@ -171,7 +174,7 @@ impl Runner {
         }
     }
 
-    /// Repeats the runs that have dead letters. Returns the last commit of the job.
+    /// Repeats the runs in which a program failed for some records (dead letters). Returns the last commit of the job.
     async fn repeat_dead(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
         let journal = &self.engine.journal;
         for repeated in unsettled(journal.commits(&self.job).await?) {
@@ -197,7 +200,8 @@ impl Runner {
         Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
     }
 
-    /// Computes, commits and publishes one run. Returns the run's winning commit, which may come from another process.
+    /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
+    /// first, that process's commit is returned.
     async fn run_once(&self, earlier: Earlier<'_>) -> Result<Commit> {
         let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
         match &self.job.into {
@@ -295,7 +299,7 @@ impl Runner {
         output::records(bytes, is_csv)
     }
 
-    /// Copies the output of a commit to the target. This may be repeated.
+    /// Copies the output of a commit to the job's target. Calling this again for the same commit is harmless.
     async fn publish(&self, commit: &Commit) -> Result<()> {
         let journal = &self.engine.journal;
         match &self.job.into {

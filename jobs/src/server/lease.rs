@@ -15,16 +15,17 @@ use super::Activity;
 /// How often a waiting server reads the lease, and how often the active server checks whether it has work.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The time between two renewals while jobs run, and while no job runs. Each renewal writes to the brokers' disks.
+/// The time between two renewals of the lease while jobs run. An idle server renews less often (`RENEW_IDLE`), because
+/// each renewal writes to the brokers' disks.
 const RENEW_BUSY: Duration = Duration::from_millis(400);
 const RENEW_IDLE: Duration = Duration::from_secs(2);
 
 /// A lease lasts for the time between two renewals plus this margin.
 const MARGIN: Duration = Duration::from_millis(1_000);
 
-/// One server's view of the lease.
+/// Acquires, renews and releases the lease for one server. The lease says which jobs server is active.
 pub struct Keeper {
-    /// The brokers.
+    /// The client that reads and writes the lease records at the brokers.
     pub journal: Journal,
     /// The name of the server.
     pub name: String,
@@ -36,8 +37,8 @@ pub struct Keeper {
 
 impl Keeper {
     /// Waits until the lease is free, and takes it. Returns the position of the new record, and whether the previous
-    /// server had workers. A process that `is_new` takes the lease of a server with its own name at once, because it is
-    /// probably that server after a restart.
+    /// server had workers. `is_new` means that this process has never held the lease. If the holder has the same name,
+    /// such a process takes the lease at once, because it is probably that server after a restart.
     pub async fn acquire(&self, is_new: bool) -> Result<(Position, bool)> {
         let (mut seen, mut since) = (None, Instant::now());
         let had_workers = loop {

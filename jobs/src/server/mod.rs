@@ -32,12 +32,13 @@ const RUNS_MAX: usize = 8;
 pub struct Activity {
     scheduler: Option<Arc<Scheduler>>,
     turns: Arc<Semaphore>,
-    /// Each running query holds a reference to the first value, and each running job to the second.
+    /// Two reference counts that serve as counters. Each running query holds a clone of the first `Arc`, and each
+    /// running job holds a clone of the second.
     running: Arc<[Arc<()>; 2]>,
 }
 
 impl Activity {
-    /// Counts a job as running for as long as the result is kept.
+    /// Counts a job as running until the returned value is dropped.
     fn begin(&self, job: &Job) -> Arc<()> {
         self.running[usize::from(job.name.is_some())].clone()
     }
@@ -50,7 +51,7 @@ impl Activity {
         self.running.iter().any(|count| Arc::strong_count(count) > 1)
     }
 
-    /// Waits up to `workers_wait` for a worker, and then for a turn to run.
+    /// Waits up to `workers_wait` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
     async fn turn(&self, workers_wait: Duration) -> Option<OwnedSemaphorePermit> {
         if let Some(scheduler) = self.scheduler.as_ref().filter(|_| !workers_wait.is_zero()) {
             let joined = async {
@@ -95,8 +96,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                     if error != said {
                         tracing::warn!(error, "cannot serve jobs: trying again");
                     }
-                    // A permanent error, such as a missing right, releases the lease so that another server can take
-                    // over.
+                    // After a permanent error, such as a missing permission, the lease is released so that another
+                    // server can take over.
                     let is_lasting = !failure::is_temporary(&error);
                     if is_lasting {
                         let _ = keeper.release().await;
@@ -111,7 +112,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         ended = ending() => ended?,
         () = terms => {}
     }
-    // Without a broker, the lease ends by itself.
+    // A failure is ignored: if no broker answers, the lease simply expires.
     let _ = timeout(Duration::from_secs(2), keeper.release()).await;
     Ok(())
 }

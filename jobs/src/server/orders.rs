@@ -1,4 +1,4 @@
-//! Carries out the orders of clients, while this server is the active one.
+//! Carries out clients' orders to run, stop or retry jobs, while this server is the active one.
 //!
 //! The status of a job holds the offset of the last order that was carried out for it. So a server that takes over
 //! reads the statuses, applies the later orders to them, and runs the jobs that are still in the state `Running`.
@@ -19,7 +19,7 @@ use crate::runner::Runner;
 /// How far back a server that takes over looks for orders and queries, in milliseconds.
 const RECENT_MS: u64 = 24 * 3_600_000;
 
-/// How long a server that takes over waits for the workers of the previous one, before it computes by itself.
+/// After a takeover, the new server waits this long for a worker to reconnect. Then it runs jobs without workers.
 const WORKERS_WAIT: Duration = Duration::from_secs(3);
 
 /// Returns the status that a job has after an order, or `None` if the order has no effect.
@@ -41,12 +41,13 @@ pub fn apply(known: Option<Status>, offset: u64, action: Action, job: Job) -> Op
     }
 }
 
-/// Identifies a job by its name, and a query by its id.
+/// Returns the key under which a job is tracked: its name. A query has no name, so its id is used.
 fn key(job: &Job) -> String {
     job.name.clone().unwrap_or_else(|| format!("/{}", job.id))
 }
 
-/// Carries out orders until a request to the brokers fails. `lease` is the position at which this server took over.
+/// Carries out orders until a request to the brokers fails. `lease` is the partition and offset of the lease record
+/// with which this server took over.
 pub async fn serve(
     engine: &Engine,
     activity: &Activity,
@@ -84,7 +85,7 @@ pub async fn serve(
     }
 }
 
-/// The jobs that this server runs. Dropping a task ends it.
+/// The jobs that this server runs. Removing an entry from `jobs` aborts that job's task.
 struct Running<'a> {
     engine: &'a Engine,
     activity: &'a Activity,
@@ -109,7 +110,7 @@ impl Running<'_> {
         let (own, activity) = (runner.clone(), self.activity.clone());
         let task = SpawnedTask::spawn(async move {
             let (_busy, status) = (busy, own.status());
-            // A continuous job does not wait, because its answers must stay fresh.
+            // Only a job that runs once waits for its turn. The results of a continuous job must stay fresh.
             let is_once = status.job.every_ms.is_none() && status.state == JobState::Running;
             let _turn = if is_once { activity.turn(workers_wait).await } else { None };
             if let Err(error) = own.run().await {

@@ -10,7 +10,7 @@
 //! | efficiency | 25 % | its speed in recent tasks, compared with the other tasks of their stages |
 //! | reliability | 20 % | the share of its recent tasks that have succeeded |
 //!
-//! The sum is halved for a worker whose slots are all in use, and reduced in proportion for others.
+//! The sum is then reduced in proportion to the worker's busy slots, by half if all of them are busy.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 
 use super::{HEARTBEAT_S, LOST_AFTER_S, name_of};
 
-/// The weight of a worker's newest task in its efficiency and its reliability.
+/// A worker's efficiency and reliability are moving averages over its tasks. The newest task has this weight.
 const NEWEST: f64 = 0.1;
 
 /// How the worker for a task is chosen.
@@ -52,7 +52,7 @@ struct Record {
     failed: u64,
     efficiency: f64,
     reliability: f64,
-    /// The number of the last task that it was given.
+    /// The sequence number of the last task that this worker was given. The worker with the lowest has waited longest.
     turn: u64,
 }
 
@@ -75,7 +75,7 @@ struct Ledger {
     turns: u64,
 }
 
-/// The balancer of a scheduler.
+/// Chooses the worker for each task, on behalf of Ballista's scheduler.
 pub struct Balancer {
     balance: Balance,
     cluster: Arc<dyn ClusterState>,
@@ -94,7 +94,7 @@ impl Balancer {
         Self { balance, cluster, ledger: Mutex::default() }
     }
 
-    /// Returns the present workers, each with Ballista's description and the number of its last task.
+    /// Returns the connected workers. Each comes with Ballista's metadata and the sequence number of its last task.
     pub async fn workers(&self) -> Vec<(Worker, ExecutorMetadata, u64)> {
         let present = self.cluster.registered_executor_metadata().await;
         let now_s = SystemClock::new().wall_us() / 1_000_000;
@@ -129,7 +129,7 @@ impl Balancer {
         self.cluster.registered_executor_metadata().await.into_iter().map(|it| it.id).collect()
     }
 
-    /// Notes the tasks of a stage that have ended.
+    /// Updates the workers' statistics for each of `tasks` that has ended. All `tasks` belong to the given stage.
     pub fn settle(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
         let time =
             |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
@@ -158,7 +158,7 @@ impl Balancer {
     }
 }
 
-/// Returns the worker of each running task of these plans.
+/// Returns one worker id for each task that is running in `jobs`. A worker with several tasks is listed repeatedly.
 pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
     let mut workers = Vec::new();
     for job in jobs.values() {
@@ -168,8 +168,8 @@ pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
     workers
 }
 
-/// Gives a worker the next waiting task, if any. Ballista knows which parts of a stage must form one task, but only its
-/// own policies can use that. So one of these policies is run on a temporary cluster of one worker with one slot.
+/// Gives a worker the next waiting task, if any. Only Ballista's built-in scheduling policies can find out which parts
+/// of a stage must form one task. So a built-in policy is run on a temporary cluster of one worker with one slot.
 async fn bind_one(
     worker: ExecutorMetadata,
     jobs: Arc<HashMap<JobId, JobInfoCache>>,
@@ -188,7 +188,8 @@ impl DistributionPolicy for Balancer {
         mut slots: Vec<&mut AvailableVcores>,
         jobs: Arc<HashMap<JobId, JobInfoCache>>,
     ) -> datafusion::error::Result<Vec<BoundTask>> {
-        // Ballista's count of free slots is not used, because it loses the slots of a stage that it rolls back.
+        // Ballista's count of free slots is not used. When Ballista rolls a stage back, it does not free that stage's
+        // slots.
         slots.iter_mut().for_each(|it| it.vcores = 1);
         let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
         loop {

@@ -37,20 +37,23 @@ use crate::progress::Progress;
 /// The time between two checks of a running plan.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// How long all workers may be idle while a plan waits. After some errors, Ballista only logs them and does not go on.
+/// A waiting plan is given up if no worker has had a task for this long. The limit is needed because Ballista only logs
+/// some errors and then stalls.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// How long Ballista may take to cut a plan into stages. That includes listing the files of its tables.
 const PLANNING_MAX: Duration = Duration::from_secs(300);
 
-/// The seconds for which the rows and the description of a finished plan are kept. The server reads them at once.
+/// Ballista keeps the rows and the state of a finished plan for this many seconds. That is enough, because the server
+/// reads them at once.
 const KEPT_S: u64 = 120;
 
-/// The phrases in Ballista's errors that mean a worker or the network failed, not the plan. Its errors are only text.
+/// If an error from Ballista contains one of these phrases, a worker or the network has failed, and the plan is not at
+/// fault. The text must be searched, because Ballista reports errors only as text.
 const OF_WORKERS: [&str; 5] =
     ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
 
-/// The scheduler of a server.
+/// Runs plans on the workers that are connected to this server.
 pub struct Scheduler {
     /// Where workers connect, as `host:port`.
     pub address: String,
@@ -65,11 +68,12 @@ impl Scheduler {
         let mut config = SchedulerConfig {
             external_host: host,
             bind_port: listener.local_addr()?.port(),
-            // Tasks are pushed. A busy worker that pulls tasks reports only every five seconds, and would seem lost.
+            // The scheduler pushes tasks to workers. If workers pulled them, a busy worker would report only every five
+            // seconds and would be considered lost.
             scheduling_policy: TaskSchedulingPolicy::PushStaged,
             executor_timeout_seconds: LOST_AFTER_S,
             expire_dead_executor_interval_seconds: 1,
-            // The first failure ends the plan, and keeps the text of the error.
+            // The plan ends when the first task fails, so that the text of that task's error is kept.
             task_max_failures: 1,
             finished_job_data_clean_up_interval_seconds: KEPT_S,
             finished_job_state_clean_up_interval_seconds: KEPT_S,
@@ -87,10 +91,10 @@ impl Scheduler {
 
     /// Returns the settings of a session whose plans run on workers with this many slots.
     pub fn settings(config: SessionConfig, slots: usize) -> SessionConfig {
-        // With more tasks than slots, a slow worker gets fewer of them, and a new one finds work.
+        // There are twice as many tasks as slots, so that a slow worker gets fewer tasks and a new worker finds work.
         config
             .with_target_partitions(2 * slots)
-            // With the adaptive planner, Ballista 55.0 has lost track of a stage after a failure.
+            // The adaptive planner is off, because with it Ballista 55.0 can lose track of a stage after a failure.
             .set_bool("ballista.planner.adaptive.enabled", false)
             // Ballista would otherwise try for many seconds to fetch the rows of a dead worker.
             .set_str("ballista.client.io_retries_times", "1")
@@ -173,7 +177,8 @@ impl Scheduler {
                 self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
             }
             progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
-            // A failed plan counts as intact, so that its own, more precise error is reported.
+            // The result is also true for a failed plan. The caller then reports the plan's own error, which is more
+            // precise than "a worker has failed".
             let has_failed =
                 |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
             matches!(graph.status().status, Some(job_status::Status::Failed(_)))
@@ -243,7 +248,7 @@ async fn fetch(
     read.await.map_err(|error| error.into_datafusion())
 }
 
-/// A plan on the workers.
+/// A guard for a plan that runs on the workers. Dropping the guard cancels the plan unless the plan has ended.
 struct Running {
     scheduler: Arc<Scheduler>,
     id: JobId,

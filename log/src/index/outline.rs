@@ -32,12 +32,12 @@ impl Outline {
         Self { summary: index.summary, starts: blocks.map(start).collect() }
     }
 
-    /// Like [`SegmentIndex::block_of_time`].
+    /// Returns the block at which to start searching for `time_us`, like [`SegmentIndex::block_of_time`].
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<Block> {
         self.block(self.starts.partition_point(|start| start.time_us_max < time_us))
     }
 
-    /// Like [`SegmentIndex::block_of_offset`].
+    /// Returns the block at which to start searching for `offset`, like [`SegmentIndex::block_of_offset`].
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<Block> {
         self.last_block(|start| start.base_offset <= offset)
     }

@@ -15,8 +15,8 @@ use foldhash::fast::RandomState;
 use super::{UNKNOWN_TOPIC, put_sized};
 use crate::varint::Varints;
 
-/// The maximum number of topics that a search examines in the segment being written. The writer has to wait meanwhile,
-/// about a millisecond for this many topics. If the segment has more, the search assumes that any block may match.
+/// A search blocks the writer while it examines the topics of the segment being written. This many topics take about a
+/// millisecond. If the segment has more, the search skips the check and assumes that any block may match.
 pub(super) const GROWING_MAX: usize = 16 << 10;
 
 /// The topics of a segment.

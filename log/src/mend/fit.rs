@@ -26,14 +26,14 @@ pub(super) struct Fit<'a> {
     pub damage: Damage,
     pub run: &'a [Batch],
     /// Whether the repair drops everything after the inserted entries. It does so if the log's later entries conflict
-    /// with the inserted ones.
+    /// with the inserted ones, or if the missing entries were at the end of the log.
     pub ends: bool,
     /// The index of the first existing entry that the inserted entries (`run`) replace, if they replace any.
     pub replaces: Option<RaftIndex>,
 }
 
-/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Fails if `run`
-/// disagrees with this log about a committed entry, which is one with an index below `committed`.
+/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries with an index
+/// below `committed` are committed. The call fails if `run` and this log differ in such an entry.
 pub(super) fn fit<'a>(
     found: &Recovered,
     hole: &Hole,
@@ -203,7 +203,7 @@ fn is_same(own: &BatchHeader, given: &BatchHeader) -> bool {
     (own.term, own.end_offset()) == (given.term, given.end_offset())
 }
 
-/// An entry of the log, and its position.
+/// An entry that the log under repair already holds, with its segment and its byte position in that segment.
 struct Own<'a> {
     segment: &'a Arc<Segment>,
     position: u64,
@@ -211,8 +211,7 @@ struct Own<'a> {
 }
 
 impl Own<'_> {
-    /// Returns a damage report that covers this entry and all later entries of the log. These entries will
-    /// be removed.
+    /// Returns a `Damage` that marks the position of this entry. The repair removes the entry and all later ones.
     fn as_damage(&self) -> Damage {
         let BatchHeader { base_offset, index, .. } = self.header;
         Damage {
@@ -228,7 +227,8 @@ impl Own<'_> {
     }
 }
 
-/// Whether the log has a readable entry at `point` with the same term. All earlier entries are then the same too.
+/// Whether this log has a readable entry with the index and the term of `point`. If so, by Raft's log matching rule,
+/// this log equals the other replica's log up to that entry.
 pub(super) fn holds(found: &Recovered, point: Point) -> Result<bool, MendError> {
     let own = entries(found, point.index, point.index)?;
     Ok(own.get(&point.index).is_some_and(|own| own.header.term == point.term))

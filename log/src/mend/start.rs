@@ -1,12 +1,13 @@
 //! Moves the start of a damaged log forward. This is needed if the other replicas have purged the missing entries.
 //!
-//! The log adopts the last purged entry (the purge mark) of another replica. The state at that entry becomes the log's
-//! checkpoint. Usually the log holds the same entry at the purge mark, and keeps all entries after it.
+//! The log adopts the last purged entry (the purge mark) of another replica. The state machine's state at that entry is
+//! saved as the log's checkpoint. Usually the log holds the same entry at the purge mark, and keeps all entries after
+//! it.
 //!
 //! Otherwise the log's later entries may conflict with the other replica. The segments are then removed, up to and
 //! including the segment with the first entry after the mark. [`mend`] fills the resulting hole, and compares the later
-//! segments with the other replica. After a crash between two steps, entries before the mark are still missing, so the
-//! repair begins again.
+//! segments with the other replica. A crash between two of the steps below is harmless: entries before the mark are
+//! then still missing, so the repair begins again.
 //!
 //! ```text
 //! note the log's end as acknowledged ─▶ remove the segments ─▶ write the checkpoint ─▶ write the purge mark
@@ -45,7 +46,8 @@ pub fn begin_after(
     written.map_err(io_error("write", &dir.join("purged")))
 }
 
-/// Removes the segments up to the one that holds the entry after `purged`, or all if no later entry can be valid.
+/// Removes the segments up to and including the one that holds the entry after `purged`. Removes all segments if the
+/// log has no entry after `purged` that could still be committed.
 fn remove_across(
     disk: &dyn Disk,
     dir: &Path,

@@ -180,9 +180,9 @@ impl Recovery<'_> {
         let mut synced = 0;
         if let Some(tail) = found.last() {
             let size = tail.summary.size;
-            // A file that ends exactly with its last batch (`is_cut`) may have been truncated without a sync, by this
-            // recovery or by a process that then died. It is synced now, because later steps need the truncation to be
-            // durable.
+            // `is_cut` says that the file ends exactly with its last batch. This recovery, or a process that then died,
+            // may have truncated such a file without a sync. The file is synced now, because later steps need the
+            // truncation to be durable.
             let is_cut = tail.file.size().map_err(at("read", &tail.path))? <= size;
             synced = tail.vouched.min(size);
             if !self.syncs_later || is_cut || end.new_segment {
@@ -237,7 +237,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the range of entries that were acknowledged but are missing at the end of the log, if any. This includes
-    /// entries that were lost before the previous start.
+    /// a loss that an earlier recovery found and that has not been repaired since.
     fn lost_end(&self, next: Next) -> Option<LostEnd> {
         let point = self.acknowledged.filter(|point| point.index.next() == next.index)?;
         let hole = self.report.damaged.iter().find(|damage| damage.resume_index == next.index)?;

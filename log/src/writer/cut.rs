@@ -182,8 +182,8 @@ impl Writer {
     }
 
     /// Prepares a purge that reaches past the end of the log, and returns the offset at which the log then continues.
-    /// If the log has uncommitted records beyond that offset, it is truncated first. Otherwise an old segment could
-    /// come after the new one, because segments are sorted by their first offset.
+    /// If the log has uncommitted records beyond that offset, it is truncated first. Without this truncation, an old
+    /// segment could sort after the new empty one, because segments are sorted by their first offset.
     fn make_way_for(&mut self, given: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();

@@ -12,9 +12,9 @@ use crate::state::Planned;
 
 /// A callback that runs when an operation is done. Callbacks run in the order of the operations, except that the
 /// callback of a requested sync may run later. A callback runs in the thread that does the writing. This is usually the
-/// writer thread, but it may be the caller's thread for a short append, or the owner's thread if the log has no writer
-/// thread. If the log has a writer thread, a callback must not call the log. Such a call could wait for the very thread
-/// that runs the callback, and deadlock.
+/// writer thread, but it may be the caller's thread for a short append. If the log has no writer thread, it is the
+/// thread that runs the writer instead. If the log has a writer thread, a callback must not call the log. Such a call
+/// could wait for the very thread that runs the callback, and deadlock.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.

@@ -51,9 +51,9 @@ impl Writer {
         let Some(_at_disk) = CALLER_AT_DISK.try_lock() else { return Some(op) };
         let _on_panic = OnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // `note` saves in a file how far the log is acknowledged and how far it is committed. This step was postponed
-        // after the previous append (`hint_is_old`) to avoid a second write. By now that append is often committed too,
-        // so one write stores both positions.
+        // `note` saves the log's acknowledged and committed positions in the file `committed`. `hint_is_old` means that
+        // the previous append postponed this write. By now that append is often committed too, so one write stores both
+        // positions instead of two writes.
         if self.hint_is_old || matches!(op, Op::Wake) {
             self.note();
         }

@@ -7,9 +7,9 @@
 //! sync (a truncation, a purge, the end of a segment) first waits for the running one.
 //!
 //! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. The log may then open
-//! with unsynced data, but that data is no less safe than when it was acknowledged. Before the first sync, the writer
-//! writes that data again, in case an earlier sync failed. After a failed sync, the system might otherwise never write
-//! the data to the disk (see `recovery`).
+//! with unsynced data. This is acceptable, because the data was not synced when it was acknowledged either. Before the
+//! first sync, the writer writes that data again, in case an earlier sync failed. After a failed sync, the system might
+//! otherwise never write the data to the disk (see `recovery`).
 
 use std::io;
 use std::time::Duration;
@@ -104,7 +104,8 @@ impl Writer {
         // are written again before the sync. This is done here and not on the sync thread, where it could race with a
         // truncation and bring back the truncated bytes.
         write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
-        // The clock is read first, because the sync may run for a long time before this thread continues.
+        // The start time is taken before the sync is requested, because this thread may be scheduled again only after
+        // the sync has run for a long time.
         let began_us = self.shared.clock.monotonic_us();
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;

@@ -1,5 +1,5 @@
-//! Checks that every record is delivered at least once. Each persistent consumer must get every matching
-//! record at or after the position of its first registration, unless retention has deleted the record.
+//! Checks that every record is delivered at least once. Each persistent consumer must get every record of its topics,
+//! beginning at the offset that it was given when it first registered. Records that retention has deleted are exempt.
 
 use std::collections::BTreeMap;
 

@@ -21,12 +21,12 @@ type ByPartition = BTreeMap<PartitionId, Offset>;
 
 #[derive(Default)]
 pub(super) struct Ends {
-    /// The last end offset that a broker reported for each partition, separately for each start of the broker.
+    /// The end offset that each broker last reported for each partition. The `u32` in the key counts the broker's
+    /// starts, because the offset may decrease after a restart.
     last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
     /// The highest end offset that was ever reported for each partition.
     highest: ByPartition,
-    /// For each partition, the offset after the newest record that any client has received or has had
-    /// acknowledged.
+    /// For each partition, the offset after the newest record that a broker has acknowledged or sent to any client.
     known: ByPartition,
     /// For each request, the end offsets that clients already knew when it was sent. The broker's answer must not
     /// report lower ones.

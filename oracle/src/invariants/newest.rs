@@ -1,8 +1,8 @@
 //! Checks the replies to requests for the newest records. For each topic, the record in the reply must be at least as
 //! new as every record that was acknowledged, or shown to any client, before the request.
 //!
-//! Records are compared by their offsets, within one topic and partition only. Clients do not see when a record
-//! arrived, so records of two partitions cannot be compared.
+//! Records are compared by their offsets, within one topic and partition only. Clients do not see when a record reached
+//! the broker, so they cannot tell which of two records in different partitions is newer.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::{Event, History, Seen};
 /// The maximum number of open requests that are remembered. It is limited because some requests are never answered.
 const QUESTIONS_MAX: usize = 1024;
 
-/// The highest offset, by topic and partition.
+/// For each topic and partition, the highest offset that a broker has acknowledged or sent to any client.
 type Highest = BTreeMap<(u16, PartitionId), Offset>;
 
 #[derive(Default)]

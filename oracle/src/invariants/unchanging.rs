@@ -21,8 +21,8 @@ impl Invariant for Unchanging {
             },
         };
         let Some(was) = history.at(partition, offset).filter(|was| *was != record) else { return };
-        // Skip the case in which a replica has replaced an acknowledged record. The module `durable` already reports it
-        // as a lost record.
+        // If a replica holds another record in place of an acknowledged one, nothing is reported here. The module
+        // `durable` already reports the acknowledged record as lost.
         let is_acked = |id: RecordId, place: (PartitionId, Offset)| {
             history.record(id).is_some_and(|r| r.acked() == Some(place))
         };

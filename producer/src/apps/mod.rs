@@ -8,7 +8,7 @@
 //!
 //! The process `app_collector` handles `--scrape` and `--statsd`, and exists only if one of them is given. Containers
 //! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
-//! containers. It has its own [`Apps`].
+//! containers. That collector has its own instance of [`Apps`].
 //!
 //! Invariant: lines reach the parent process at a limited rate. A burst would overflow the pipe, or its samples would
 //! have to wait for the broker and be marked as late.
@@ -37,7 +37,7 @@ use crate::pipe::Lines;
 use crate::record::Record;
 pub use target::{Given, LABEL, Target};
 
-/// The maximum number of records that are sent to the parent process in each `PAUSE`. This makes 20,000 a second.
+/// The maximum number of records that are sent to the parent process in each `PAUSE`. That is 20,000 a second.
 const RECORDS_AT_ONCE: usize = 1_000;
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -54,7 +54,7 @@ pub struct Sources {
     pub statsd: Option<SocketAddr>,
 }
 
-/// The tasks that collect metrics.
+/// Runs one scraping task for each exporter, and receives the samples of these tasks and of the StatsD task.
 pub struct Apps {
     outlet: Outlet,
     records: mpsc::Receiver<Vec<Record>>,
@@ -74,7 +74,8 @@ struct Outlet {
     clock: SharedClock,
 }
 
-/// Returns the stored name of an application's label. `job` and `instance` are renamed, because the producer sets them.
+/// Returns the name under which a label of an application's metric is stored. The labels `job` and `instance` get the
+/// prefix `exported_`, because the producer sets labels with these two names itself.
 fn exported(label: &str) -> &str {
     match label {
         "job" => "exported_job",

@@ -20,7 +20,8 @@ use super::{Outlet, Target, exported};
 /// The maximum time of a scrape. It is the default of Prometheus.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The maximum size of an answer. An answer with [`PER_SOURCE_MAX`] series usually has a fifth of this size.
+/// The maximum size of an exporter's answer, in bytes. An answer with [`PER_SOURCE_MAX`] series usually has a fifth of
+/// this size.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of lines that are parsed from an answer. There is a limit because parsing runs on the same thread
@@ -31,12 +32,12 @@ const LINES_MAX: usize = 2 * PER_SOURCE_MAX;
 /// exporter that invents new labels for each scrape would fill the brokers with topics.
 const REMEMBERED_MS: u64 = 86_400_000;
 
-/// The state of one target.
+/// What is remembered about one exporter from one scrape to the next.
 struct Scraper {
     target: Target,
     /// The series by their topic.
     known: HashMap<String, Known>,
-    /// The problem that was logged last.
+    /// What went wrong in the previous scrape, if anything. It is kept so that a lasting problem is logged only once.
     problem: Option<String>,
 }
 
@@ -48,10 +49,12 @@ struct Known {
     was_present: bool,
 }
 
-/// Creates the client. It follows no redirect, because a container could otherwise make the producer fetch any address.
+/// Creates the HTTP client. It follows no redirect, because a container could otherwise make the producer fetch any
+/// address.
 pub fn client() -> reqwest::Result<Client> {
     let builder = || Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-    // Plain HTTP must work on a machine without root certificates.
+    // Building the client may fail on a machine without root certificates. It is then built without any, so that plain
+    // HTTP still works.
     builder().build().or_else(|_| builder().tls_certs_only([]).build())
 }
 

@@ -28,7 +28,8 @@ use super::{Outlet, exported};
 const FLUSH: Duration = Duration::from_secs(1);
 const FLUSHES_FOR_ALL: u32 = 15;
 
-/// A series ends if it is not updated for this many flushes. There is one flush a second, so this is one day.
+/// A series ends if it is not updated for this many flushes. A flush sends the changed series once a second, so this is
+/// one day.
 const IDLE_FLUSHES_MAX: u32 = 86_400;
 
 /// The pause before the next attempt if the UDP port could not be opened.
@@ -58,7 +59,7 @@ struct Cell {
     idle: u32,
 }
 
-/// Receives StatsD for ever.
+/// Receives StatsD packets at `address` and sends their samples to `outlet`. Never returns.
 pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
     let socket = loop {
         match UdpSocket::bind(address).await {
@@ -68,7 +69,7 @@ pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
         sleep(BIND_PAUSE).await;
     };
     info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
-    // Sending takes a while, and packets must be read meanwhile.
+    // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
     let (flushed, mut to_send) = mpsc::channel::<(u64, Vec<(Series, Option<f64>)>)>(1);
     let clock = outlet.clock.clone();
     tokio::spawn(async move {
@@ -218,7 +219,7 @@ impl Table {
         Some(cell)
     }
 
-    /// Returns the samples that are due.
+    /// Returns the samples to send now: the series that have changed or ended, or all series at every 15th call.
     fn flush(&mut self) -> Vec<(Series, Option<f64>)> {
         self.flushes = self.flushes.wrapping_add(1);
         let (is_for_all, mut samples) = (self.flushes.is_multiple_of(FLUSHES_FOR_ALL), Vec::new());

@@ -45,8 +45,8 @@ impl FromStr for Given {
 }
 
 impl Given {
-    /// Returns the target. If the URL names the local machine, the label `instance` contains the producer's name
-    /// instead of the host, because `localhost` would be the same on every machine.
+    /// Converts this `--scrape` value into a `Target`. If the URL names the local machine, the label `instance`
+    /// contains the producer's name instead of the host, because `localhost` would be the same on every machine.
     #[must_use]
     pub fn target(self, producer: &str) -> Target {
         let Self { job, url } = self;

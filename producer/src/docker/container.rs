@@ -25,16 +25,16 @@ const INFO_EVERY_US: u64 = 60_000_000;
 /// files. This is done only if the container engine has not reported the end of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The producer may notice and report a container's start or end before the container engine's event arrives. So that
-/// nothing is reported twice, it then ignores events that are dated before its report, for this many microseconds. The
-/// time is limited because new events would also be ignored if the wall clock was set back.
+/// The producer may notice and report a container's start or end before the container engine's event arrives. For this
+/// many microseconds after such a report, events with an earlier timestamp are ignored as duplicates. The period is
+/// limited because new events also have earlier timestamps if the wall clock is set back.
 const EVENT_LATE_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
 /// a container may reach its limit within a second.
 const NEARLY_FULL: f64 = 75.0;
 
-/// A moment at which all containers are measured.
+/// The data that all containers share in one round of measurements (a tick).
 #[derive(Debug)]
 pub(super) struct Tick {
     pub(super) now: Moment,
@@ -70,7 +70,7 @@ pub struct Container {
     requests: Requests,
     /// The number of automatic restarts of this container that have already been reported.
     restarts_told: u64,
-    /// The interval of the metrics that are written only every few seconds.
+    /// Some metrics, such as the restart count, are written only every few seconds. This is their interval.
     seldom_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
@@ -189,9 +189,9 @@ impl Container {
         let told = match &happening.action {
             Action::Start => self.started(),
             Action::Stop => {
-                // A `stop` event shows that someone asked the container to stop. Its exit may not have been recognized
-                // as requested before, in two cases: the container had already failed and was waiting for a restart, or
-                // it ended very long after the stop signal.
+                // A `stop` event shows that someone asked the container to stop. This may be the first sign of the
+                // request, in two cases: the container had already failed and was waiting for a restart, or it ended
+                // very long after the stop signal.
                 if !self.details.is_running() {
                     self.details.on_purpose = Some(true);
                 }
@@ -399,7 +399,7 @@ impl Container {
         out: &mut Lines,
     ) {
         // The container engine reports network counters even if the container uses the network of another container or
-        // of the machine. These counters are left out.
+        // of the machine. They are then left out, because the traffic is not this container's alone.
         reading.network = reading.network.filter(|_| self.network == Network::Own);
         let ts_ms = reading.moment.wall_ms;
         let samples = self.gauges.samples(reading);

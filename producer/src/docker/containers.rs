@@ -39,7 +39,7 @@ use crate::readings::cpu::Machine;
 use crate::readings::memory;
 use crate::ticker::whole_ticks;
 
-/// The maximum number of containers that are watched. It is twenty times as many as a machine usually runs.
+/// The maximum number of containers that are watched. A machine usually runs about fifty.
 pub const CONTAINERS_MAX: usize = 1024;
 
 /// The interval, in microseconds, for five of a container's ten metrics: process count, throttling,
@@ -56,13 +56,13 @@ pub enum News {
     Happened(String, Happening),
     /// The ids of all existing containers.
     Listed(HashSet<String>),
-    /// The measurements of a container.
+    /// A container's id, its measurements from the container engine, and the time at which they arrived.
     Measured(String, Box<Stats>, Moment),
     /// The container engine is not available. The string gives the reason.
     Lost(String),
 }
 
-/// The containers of a container engine.
+/// All containers that the producer watches, and whether their container engine is available.
 #[derive(Debug)]
 pub struct Containers {
     producer: String,

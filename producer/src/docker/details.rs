@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use super::shapes::{HostConfig, Inspected};
 use crate::sample::Sample;
 
-/// The base for the exit code of a program that was ended by a signal. The signal's number is added to it.
+/// If a signal ends a program, the exit code is this number plus the signal's number.
 pub const BY_SIGNAL: i64 = 128;
 
 /// The exit code of a program that was ended by SIGKILL.
@@ -27,9 +27,9 @@ const STOPPING: &str = "stopping";
 /// The number of digits of a container's id that are shown, as in `docker ps`.
 const SHORT_ID_DIGITS: usize = 12;
 
-/// The maximum length of the labels in an `info` record. The whole record, with its other fields, must fit into one
-/// atomic write to the pipe to the parent process. If the labels are longer, the last ones in alphabetical order are
-/// left out.
+/// The maximum length of the labels in an `info` record. The record is sent to the parent process through a pipe, and
+/// must fit into one atomic write together with its other fields. If the labels are longer, the last ones in
+/// alphabetical order are left out.
 const LABEL_BYTES_MAX: usize = 2_400;
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
@@ -159,7 +159,7 @@ impl Details {
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
     /// nobody asked it to stop. If it is unknown whether a stop was requested, an exited container counts as failed
-    /// only after an out-of-memory kill. The reason is that other exits are more often requested stops than crashes.
+    /// only after an out-of-memory kill. Any other abnormal exit is more likely a requested stop than a crash.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {

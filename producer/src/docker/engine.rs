@@ -179,7 +179,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Asks the container engine for its name and versions, and chooses the version of the API.
+    /// Asks the container engine for its name and its supported API versions, and chooses the version to use.
     ///
     /// # Errors
     /// When the engine does not reply, or the reply is not valid.

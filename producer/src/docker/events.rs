@@ -85,7 +85,7 @@ impl Event {
     }
 }
 
-/// An event as it is written to a topic.
+/// The kinds of event that the producer reports on a container's `events` topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Told<'a> {
     /// The container was started.

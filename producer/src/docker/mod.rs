@@ -62,9 +62,9 @@ use filter::Filter;
 use group::Hierarchies;
 use watcher::{Asked, Watcher};
 
-/// The maximum number of messages from the container engine that wait to be processed. Normally, fewer messages
-/// arrive between two reads of the queue. If the queue is full, the task that receives the messages ([`watcher`])
-/// waits before it passes on the next one.
+/// The maximum number of messages from the container engine that wait to be processed. The queue is normally emptied
+/// before this many arrive. If it is full, the task that receives the messages ([`watcher`]) waits before it passes on
+/// the next one.
 const NEWS_MAX: usize = 64;
 
 /// How often this process sends its statistics, such as the number of containers, to its parent process. It sends them
@@ -82,7 +82,7 @@ pub struct Watch {
     pub filter: Filter,
     /// Where the host's `/proc` and `/sys/fs/cgroup` are.
     pub host: Root,
-    /// The folder of the file that stores the names of the known containers.
+    /// The folder in which the known containers are saved for the next producer process (see `roster`).
     pub folder: PathBuf,
     /// Whether to report the last output of a container that ended abnormally.
     pub output: bool,

@@ -8,9 +8,9 @@
 /// The maximum number of lines of a container's output that are reported.
 pub const LINES: usize = 10;
 
-/// The maximum number of characters that are reported from a container's output. They are limited
-/// because they become part of a message. Longer output is cut at the beginning, because the last
-/// characters show why the container ended.
+/// The maximum number of characters that are reported from a container's output. There is a limit because the output
+/// becomes part of an event record. Longer output is cut at the beginning, because the last characters show why the
+/// container ended.
 const CHARS_MAX: usize = 1_000;
 
 const HEAD_BYTES: usize = 8;

@@ -1,7 +1,7 @@
 //! A request to the container engine for information about one container, and the reply.
 //!
-//! If a container ended abnormally before it was watched, the engine's past events show whether the end
-//! was requested. Docker remembers the last 256 events in total, for all containers together, and
+//! If a container ended abnormally before the producer began to watch it, the engine's past events show whether someone
+//! had asked the container to stop. Docker remembers the last 256 events in total, for all containers together, and
 //! forgets them when it restarts.
 
 use std::sync::Arc;

@@ -160,8 +160,8 @@ pub struct Gauges {
 }
 
 impl Gauges {
-    /// Returns the samples for a reading. They give the changes of the counters since the previous reading,
-    /// and the current values.
+    /// Returns the samples for a reading. Counters, such as CPU time, are reported as rates since the previous reading.
+    /// Other values, such as memory use, are reported as they are now.
     pub fn samples(&mut self, reading: Reading) -> Vec<(Metric, Sample)> {
         let now = reading.moment;
         let Limits { cpus: limit_cpus, pids: limit_pids, .. } = reading.limits;

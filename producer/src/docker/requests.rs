@@ -76,7 +76,8 @@ impl Requests {
         self.missed = true;
     }
 
-    /// Whether a request to stop or kill the container explains its exit with this code; `None` if this is not known.
+    /// Whether a request to stop or kill the container caused its exit, which happened at `at_ms` with `exit_code`.
+    /// Returns `None` if no such request was seen but one may have been missed.
     #[must_use]
     pub fn explain(&self, exit_code: i64, at_ms: u64) -> Option<bool> {
         let is_answer = |asked_ms: u64| at_ms.saturating_sub(asked_ms) <= ANSWER_MS_MAX;

@@ -1,9 +1,9 @@
 //! A file that stores what the next producer process must know about containers.
 //!
-//! Containers may be removed or renamed while no producer runs. Without this file, their last records would say for
-//! ever that they are present, and their alerts would never be resolved. The next process compares the file with the
-//! container engine's first list of containers. The file also stores whether a container's end was requested, because
-//! the engine forgets this.
+//! Containers may be removed or renamed while no producer runs. Without this file, the next producer process could not
+//! report them as gone, and their alerts would never be resolved. The next process compares the file with the container
+//! engine's first list of containers. The file also stores whether a container's end was requested, because the engine
+//! forgets this.
 //!
 //! The file is a JSON object with container ids as keys. It is in the spool folder, which also holds the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the folder is not writable,
@@ -45,7 +45,7 @@ impl Kept {
     }
 }
 
-/// Containers by id.
+/// The saved data of each container, by container id.
 type Containers = BTreeMap<String, Kept>;
 
 /// The file in which a producer stores the containers that it knows, for the next producer process.

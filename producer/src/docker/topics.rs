@@ -10,8 +10,8 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// The broker names a rollup's topic by putting a prefix before the topic of the samples. This is the longest such
-/// prefix, and the producer's topic names must leave room for it.
+/// A rollup is a summary of samples over a period. Its topic is the samples' topic with a prefix. This is the longest
+/// such prefix, and the producer's topic names must leave room for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.

@@ -9,13 +9,13 @@
 //!
 //! While there is no socket, the watcher looks for one every ten seconds.
 //!
-//! The stream of events is opened before the list of containers is requested, so that no change is
-//! missed between the two. After a lost connection, the stream continues where it ended, as far as the
-//! engine remembers its events. The past events that the engine replays are passed on before the list,
-//! because the list contains less detail. As a check, the list is requested again every half minute
-//! (with Podman, every three seconds). A container that is missing from the list is treated as removed.
-//! If a container appears in the list without an event, the watcher requests its details. The filter is
-//! applied to these details, because the list may give a different name for the container or its image.
+//! The stream of events is opened before the list of containers is requested, so that no change is missed between the
+//! two. After a lost connection, the stream continues where it ended, as far as the engine remembers its events. The
+//! engine then replays the missed events. They are passed on before the list, because they tell more about what
+//! happened than the list does. As a check, the list is requested again every half minute (with Podman, every three
+//! seconds). A container that is missing from the list is treated as removed. If a container appears in the list
+//! without an event, the watcher requests its details. The filter is applied to these details, because the list may
+//! give a different name for the container or its image.
 //!
 //! A container that the engine cannot describe is skipped and logged once, so that one broken container does not hide
 //! all others. The watcher requests the container's details again after the next list.
@@ -176,7 +176,7 @@ impl<'a> Watcher<'a> {
                     self.pass_on(News::Happened(id.clone(), happening)).await;
                 }
             }
-            // The reason must fit into one line of the pipe to the parent process.
+            // The error text is shortened because it is sent to the parent process in a line of limited length.
             let why = error.to_string().chars().take(WHY_CHARS_MAX).collect();
             self.pass_on(News::Lost(why)).await;
             if self.said == Said::Connected {
@@ -352,8 +352,8 @@ impl<'a> Watcher<'a> {
         Ok(())
     }
 
-    /// Returns the container engine's answer about one container. Returns `None` if the request failed with
-    /// an error that concerns only this container.
+    /// Sorts the result of a request about one container. Returns the answer if there is one, `None` if the failure
+    /// concerns only this container, and an error if the whole container engine has failed.
     fn unless_broken(
         &mut self,
         id: &str,

@@ -9,12 +9,12 @@
 //! The group's folder is the mount point plus the group's path relative to the root of the mount. Inside a container,
 //! the path often names folders that only the host can see. The mount point itself is then the container's group.
 //!
-//! The process is in a container if the visible root group is not the machine's own, or if the path of
-//! its group contains the name of a container engine. The machine's root group is recognized by its
-//! files: some files exist only in the root group, and other files exist in every group except the root
-//! group. `/.dockerenv` is not checked, because that file also exists on machines whose image was made
-//! from a container image. If no groups are visible, the process is treated as if it were not in a
-//! container, because it can only read the machine's files anyway.
+//! The process is in a container if the topmost group that it can see is not the machine's root group, or if the path
+//! of its group contains the name of a container engine. The machine's root group is recognized by its files: some
+//! files exist only in the root group, and other files exist in every group except the root group. `/.dockerenv` is not
+//! checked, because that file also exists on machines whose image was made from a container image. If no groups are
+//! visible, the process is treated as if it were not in a container, because it can only read the machine's files
+//! anyway.
 
 use std::path::{Path, PathBuf};
 
@@ -197,7 +197,8 @@ impl Places<'_> {
     fn folder(&self, mount: &Mount<'_>, own: &str) -> PathBuf {
         let below = Path::new(own).strip_prefix(&mount.top).unwrap_or(Path::new(""));
         let folder = mount.point.join(below);
-        // The kernel writes `..` for groups outside of this process's namespace.
+        // The path contains `..` if the group lies outside this process's cgroup namespace. Its folder is then not
+        // visible, so the mount point is used.
         let outside = own.split('/').any(|level| level == "..");
         if outside || !self.root.has(&folder) { mount.point.clone() } else { folder }
     }

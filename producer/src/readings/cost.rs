@@ -12,7 +12,7 @@ use crate::sample::Sample;
 /// The number of ticks per second in `/proc/PID/stat` (`USER_HZ`, proc(5)).
 const TICKS_S: u64 = 100;
 
-/// `smaps_rollup` counts in KiB.
+/// The unit of the memory sizes in `/proc/PID/smaps_rollup` and `/proc/PID/status`: one KiB.
 const ROLLUP_UNIT_BYTES: u64 = 1024;
 
 /// The number of fields between the process name and utime in `/proc/PID/stat`. utime, stime, cutime and cstime are

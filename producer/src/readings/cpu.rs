@@ -5,10 +5,9 @@
 //! the same period. Outside a container, the busy time of the machine's processors replaces the group time. Four busy
 //! processors are 400 percent.
 //!
-//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in processors. Without a quota, it
-//! is all processors of the machine. `limit_percent` is the CPU use as a percentage of the limit.
-//! `usage_us` is the counter itself, for readers that compute their own rates. A limit by cpuset is
-//! ignored.
+//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in processors. Without a quota, it is all
+//! processors of the machine. `limit_percent` is the CPU use as a percentage of the limit. The sample's field
+//! `usage_us` is the total CPU time so far, for clients that compute their own rates. A limit by cpuset is ignored.
 
 use std::path::{Path, PathBuf};
 
@@ -37,7 +36,7 @@ enum Usage {
     Group(Group),
 }
 
-/// CPU time so far, in nanoseconds.
+/// One reading of the CPU time counters, in nanoseconds. The CPU use is computed from two such readings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// The CPU time that the control group or the machine used.

@@ -41,8 +41,8 @@ pub struct DiskReader {
     group: Option<Group>,
     container: bool,
     counters: Counters<2>,
-    /// Used to measure how full the main file system is (the one at `/`, or at `/var`). `None` if it is not to be
-    /// measured.
+    /// Measures how full the main file system is (the one at `/`, or at `/var`). `None` if the settings exclude that
+    /// file system or it was not found.
     disks: Option<Disks>,
 }
 
@@ -189,7 +189,7 @@ fn machine_bytes(root: &Root) -> Result<Devices, ReadError> {
 
 /// Returns whether a device is a whole disk. Only the traffic of whole disks is counted. A whole disk has a folder
 /// directly in `/sys/block`, whereas a partition's folder is inside that of its disk. A device that is built from other
-/// devices is not a whole disk either. It lists those devices in its folder `slaves`.
+/// devices, such as a RAID, does not count. It is recognized by entries in its folder `slaves`.
 fn is_whole_disk(root: &Root, device: &str) -> bool {
     const NO_DISKS: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
     let numbered = |kind: &str| {

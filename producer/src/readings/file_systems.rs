@@ -129,7 +129,7 @@ impl Space {
         })
     }
 
-    /// Adds the fields of this file system to a sample.
+    /// Adds two fields to a sample: the percentage of this file system's space that is in use, and that of its inodes.
     #[must_use]
     pub fn add_to(self, sample: Sample) -> Sample {
         let sample = sample.with("fs_used_percent", percent(self.used, self.whole));
@@ -148,7 +148,7 @@ impl Disks {
         })
     }
 
-    /// Whether the user wants the file system at this mount point to be measured.
+    /// Whether the include and exclude patterns allow the file system at this mount point to be measured.
     #[must_use]
     pub fn wants(&self, point: &str) -> bool {
         let mounts = self.mounts().unwrap_or_default();

@@ -7,8 +7,8 @@
 //! Every path goes through a [`Root`], so that tests can use their own file tree. A reader does not read the clock. The
 //! caller passes the time for the sample and the monotonic time for computing rates.
 //!
-//! The other containers of a container engine are measured by the same rules, from files that are kept open
-//! ([`mod@file`], [`crate::docker`]). [`cost`] measures the producer itself.
+//! The producer can also measure the containers of a container engine, such as Docker. It uses the same rules for them,
+//! and reads files that are kept open ([`mod@file`], [`crate::docker`]). [`cost`] measures the producer itself.
 //!
 //! [`file_systems`] measures how full disks are. It is used by the disk collector, which is a separate process.
 //!

@@ -32,7 +32,7 @@ pub const FIELDS: [&str; 6] =
 /// data (proc(5)).
 const COLUMNS: [usize; FIELDS.len()] = [0, 8, 2, 10, 3, 11];
 
-/// The counters that [`FIELDS`] names, by interface.
+/// Maps the name of each network interface to its counters, in the order of [`FIELDS`].
 pub type Interfaces = HashMap<String, [u64; FIELDS.len()]>;
 
 /// Measures the network traffic of a container or a machine.

@@ -141,8 +141,8 @@ async fn copy(
             all.extend(fetched.seen);
         }
     }
-    // A run with queues fetches twice, so the results must be merged. In other runs, the records stay unsorted, so that
-    // the oracle can check the order in which the broker sent them.
+    // With queues, the two patterns are fetched separately, so the results must be merged. Without queues, the records
+    // stay unsorted, so that the oracle can check the order in which the broker sent them.
     if kit.has_queues {
         all.sort_by_key(|seen| seen.offset);
     }

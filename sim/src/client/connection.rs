@@ -195,7 +195,7 @@ impl Connection {
         let fetched = self.fetch("#", partition, offset, max, wait_ms).await?;
         if let Some(Fetched { seen, next: Some(next) }) = &fetched
             && (seen.len() as u64) < max
-            // In a run with queues, retention makes gaps, and a non-empty answer may end at a gap instead of the end.
+            // With queues, retention leaves gaps in the log, so a non-empty answer may stop before the log's end.
             && (seen.is_empty() || !kit.has_queues)
             && asked.is_answered_soon(kit)
         {

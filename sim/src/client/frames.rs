@@ -30,7 +30,8 @@ pub struct Frames {
     pub number: u32,
 }
 
-/// Calls `converse` with one new connection after another, until it returns `Ok(true)` or reports a violation.
+/// Connects to a random broker and calls `converse` with the connection. Repeats this until `converse` returns
+/// `Ok(true)` or reports that a broker has violated a guarantee.
 pub async fn keep_conversing(
     kit: &mut Kit,
     protocol: Protocol,

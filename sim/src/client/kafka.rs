@@ -24,7 +24,7 @@ const FETCH: i16 = 1;
 const OFFSET_COMMIT: i16 = 8;
 const OFFSET_FETCH: i16 = 9;
 
-/// The number of batches in flight.
+/// The maximum number of batches that are sent but not yet acknowledged.
 const FLIGHTS_MAX: usize = 4;
 
 #[derive(Default)]

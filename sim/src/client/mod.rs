@@ -50,7 +50,7 @@ pub enum Stage {
     Load,
     /// Producers send no new records. They only resend records whose result is still unknown.
     Drain,
-    /// The queues are empty, and workers end.
+    /// The final check of all replicas. The queues are empty by now, so the workers stop.
     Audit,
 }
 

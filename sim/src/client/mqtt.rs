@@ -20,13 +20,15 @@ const TOPIC: u16 = 2;
 const CONNECT_PACKET: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01m";
 const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 
-/// The number of messages in flight. A packet identifier is reused as soon as it is free.
+/// The maximum number of published messages whose delivery to the broker is not complete. The client numbers them from
+/// 1 to this limit, and reuses a packet identifier as soon as it is free.
 const FLIGHTS_MAX: u16 = 6;
 
 #[derive(Default)]
 struct Client {
     is_subscribed: bool,
-    /// The messages in flight by packet identifier, each with whether the broker has answered PUBREC.
+    /// The published messages that are not complete yet, by packet identifier. The flag is true once the broker has
+    /// answered with PUBREC.
     sent: BTreeMap<u16, (RecordId, bool)>,
     /// The packet identifiers of received messages for which the broker has not yet sent PUBREL.
     received: BTreeSet<u16>,

@@ -20,10 +20,10 @@ pub struct Queue {
     pub attempts: u32,
 }
 
-/// A queue with the default settings, which its first message creates.
+/// A queue with the default settings. It is created automatically when its first message is sent.
 const JOBS: Queue = Queue { number: 0, name: "jobs", dead: "jobs.dead", attempts: 5 };
 
-/// A queue that is created with settings. It allows few attempts, so that many messages move.
+/// A queue that is created with settings. It allows few delivery attempts, so that many messages become dead letters.
 const MAIL: Queue = Queue { number: 1, name: "mail", dead: "bounced", attempts: 2 };
 
 /// All queues.

@@ -11,7 +11,8 @@ use aklight_oracle::QueueEvent;
 use super::connection::{Connection, Lost};
 use super::{Kit, Queue, key_name};
 
-/// The number of groups in a queue. There are few, so that messages often wait for their group.
+/// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
+/// its group.
 const GROUPS: u64 = 6;
 
 /// The longest delay of a message. It is long enough that retention deletes the message's original record meanwhile.

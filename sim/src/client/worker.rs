@@ -15,10 +15,11 @@ use aklight_oracle::{QueueEvent, Task};
 use super::connection::{Connection, Lost};
 use super::{Kit, Queue, Stage, number_in};
 
-/// Every message whose number is a multiple of this is a poison message.
+/// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
+/// become a dead letter.
 const POISON_EVERY: u64 = 7;
 
-/// The range of visibility timeouts, in milliseconds. Some timeouts end during an election, and others last longer.
+/// The range of visibility timeouts, in milliseconds. Some are shorter than a leader election, and others are longer.
 const HOLD_MS: (u64, u64) = (200, 6000);
 
 /// The settings of a worker.
@@ -53,7 +54,8 @@ struct Run {
 pub async fn work(worker: Worker, kit: Kit) {
     let queue = if worker.is_dead { worker.queue.dead } else { worker.queue.name };
     let mut run = Run { worker, queue, kit, jobs: Vec::new(), done: Vec::new() };
-    // The worker for dead letters often starts only when the load ends, to test that retention keeps them until then.
+    // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
+    // dead letters while they wait.
     while worker.is_dead && !run.kit.is_draining() && !run.kit.dice.once_in(30) {
         run.kit.pause_ms(1000, 1000).await;
     }
@@ -133,7 +135,8 @@ impl Run {
         }
     }
 
-    /// Works on a message. Slow work takes up to one and a half visibility timeouts.
+    /// Simulates work on a message by scheduling the worker's next action on it. The action is due at once or, if
+    /// `is_slow` is set, after up to one and a half visibility timeouts.
     fn keep(&mut self, job: Job, is_slow: bool) {
         let longest_us = if is_slow { u64::from(job.hold_ms) * 1500 } else { 0 };
         let due_us = self.kit.teller.now_us() + self.kit.dice.below(longest_us);

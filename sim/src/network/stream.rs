@@ -208,7 +208,8 @@ impl Inner {
         id
     }
 
-    /// Changes the producer id of messages that move between queues, if the run includes the bug `unnumbered_moves`.
+    /// Implements the deliberate bug `unnumbered_moves`: changes the producer id of messages that move between queues,
+    /// so that the receiver cannot detect duplicates.
     fn rename_mover(&mut self, message: &mut Envelope) {
         if self.plants.unnumbered_moves && message.kind == Kind::Produce as u32 {
             let mark = b'a' + u8::try_from(self.dice.below(26)).unwrap_or(0);

@@ -20,8 +20,8 @@ const PAYLOAD_BYTES: usize = 100;
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
 /// A topic pattern that matches a quarter of the records. The pattern deliberately matches many topics, to keep the
-/// measured cost stable. The log's index tests its topics until one matches, in a hash-table order that differs between
-/// builds. With many matching topics, this search ends early in every build.
+/// measured cost stable. The log's index tests its topics one by one until one matches. Their order comes from a hash
+/// table, and differs between builds. With many matching topics, this search ends early in every build.
 pub const QUARTER: &str = "metrics/docker/+/cpu";
 
 /// The number of records in a batch. For comparison, a real broker gets about ten times as many records per partition

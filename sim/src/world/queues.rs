@@ -1,5 +1,5 @@
-//! The steps that a run with queues adds: it creates the queues before the faults, and lets the workers empty them
-//! before the audit.
+//! The additional steps of a simulation with queues: it creates the queues before the faults begin, and lets the
+//! workers empty them before the final audit.
 //!
 //! The line protocol has no commands for settings and counts, so these steps call a broker's store directly.
 
@@ -14,7 +14,8 @@ use super::World;
 use crate::client::{self, Progress, QUEUES, Stage, Worker};
 
 /// How long the workers may take to empty the queues after the load, in microseconds. The limit allows for the longest
-/// delay, several visibility timeouts in a row, and a client's request that times out. It leaves time for the audit.
+/// delay, several visibility timeouts in a row, and a client's request that times out. It is short enough to leave time
+/// for the final audit.
 const EMPTY_US_MAX: u64 = 60_000_000;
 
 /// The interval between two requests for the queues' counts, in microseconds.

@@ -1,7 +1,8 @@
 //! Admits clients, and changes accounts and sessions.
 //!
-//! The crate `aklight-auth` decides. This module gives it the newest metadata first, and stores its decisions. A key
-//! that was created at one broker therefore works at every other broker at once.
+//! The crate `aklight-auth` decides who is admitted and which changes are allowed. This module updates the broker's
+//! metadata before such a decision, and stores the resulting changes. A key that was created at one broker therefore
+//! works at every other broker at once.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,8 +34,9 @@ impl Store {
         self.gate.admit(attempt)
     }
 
-    /// Passes the accounts to the gate, which admits clients, at the end of startup. A broker that requires a login
-    /// first catches up with the metadata, because its checkpoint may hold accounts that have since been deleted.
+    /// Called at the end of startup to give the accounts to the gate, the component that checks credentials. A broker
+    /// that requires a login first catches up with the metadata, because its checkpoint may hold accounts that have
+    /// since been deleted.
     pub(crate) async fn connect_gate(&self) {
         if !self.gate.is_open() {
             self.glance_at_accounts().await;
@@ -51,7 +53,7 @@ impl Store {
         self.gate.log_in(from, name, password).await
     }
 
-    /// Uses up a login link. Returns its holder, and the token of a new session.
+    /// Logs a client in with a single-use login link. Returns the client's identity, and the token of a new session.
     ///
     /// # Errors
     /// When the link is invalid, has expired or was used, or its use cannot be stored.
@@ -71,8 +73,8 @@ impl Store {
         }
     }
 
-    /// Waits briefly until this broker has the newest accounts. Without a majority it continues with those that it has,
-    /// so that people can log in and see what is wrong.
+    /// Waits briefly until this broker has the newest accounts. If no majority of brokers answers, the broker uses the
+    /// accounts that it already has, so that people can log in and see what is wrong.
     async fn glance_at_accounts(&self) {
         if let Err(error) = self.sessions.group().barrier(GLANCE_WAIT).await {
             tracing::debug!(%error, "a login is checked against accounts that may be outdated");
@@ -99,7 +101,7 @@ impl Access {
         Ok(self.caller.reveal_key(id)?)
     }
 
-    /// Returns a login link for a user. `url` is the address of the page.
+    /// Returns a login link for a user. `url` is the address of the broker's web page.
     ///
     /// # Errors
     /// When there is no such user, or the caller does not manage it.
@@ -175,7 +177,7 @@ impl Access {
     /// Opens a session for a browser. Returns the token for its cookie.
     ///
     /// # Errors
-    /// When the caller has presented a token, or the session cannot be stored.
+    /// When the caller has logged in with a token, or the session cannot be stored.
     pub async fn open_session(&self) -> Result<String, StoreError> {
         let NewSession { change, token } = self.caller.new_session(None)?;
         self.commit(change, "open a session").await.map(|()| token)

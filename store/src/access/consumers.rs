@@ -15,8 +15,8 @@ use crate::sessions::Connected;
 use crate::store::Store;
 use crate::writer::SETTLED_WAIT;
 
-/// The maximum number of persistent consumers that an account may have without the right `consumer`. Without this
-/// limit, any account could use up the cluster's whole limit of consumers.
+/// An account without the right `consumer` may have at most this many persistent consumers. Otherwise any account could
+/// register so many that the cluster accepts no more.
 const OWN_CONSUMERS_MAX: usize = 16;
 
 /// A consumer that is registered on a connection.
@@ -34,18 +34,19 @@ pub struct ConsumerView {
     pub id: String,
     /// For each partition, the first offset that is not acknowledged.
     pub positions: Vec<Offset>,
-    /// The number of retained records from these positions on, in all topics.
+    /// The number of records in the log from these positions on, including topics that the consumer does not read.
     pub lag: u64,
 }
 
 impl Access {
-    /// Returns the persistent consumers whose ids the caller may use, or all if it may read all topics.
+    /// Returns the persistent consumers whose ids the caller may use. A caller that may read all topics gets all
+    /// persistent consumers.
     ///
     /// # Errors
     /// When the caller's credential was revoked.
     pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
         let rights = self.caller.rights()?;
-        // Without a majority, the list comes from this broker's copy.
+        // The error is ignored: if no majority of brokers answers, the list comes from this broker's own metadata.
         drop(self.catch_up().await);
         let sees_all = rights.has(Permission::Read, &Pattern::all());
         let all = self.store.sessions.metadata().all_positions().into_iter();

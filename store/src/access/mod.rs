@@ -77,8 +77,8 @@ impl Access {
         &self.caller
     }
 
-    /// Checks that the caller may use the sequences of a producer id. A [`Writer`] checks this too. A door calls it to
-    /// refuse a client before it sends records.
+    /// Checks that the caller may send numbered records under the producer id `id`. A [`Writer`] checks this too. A
+    /// protocol server calls this function to refuse a client before the client sends records.
     ///
     /// # Errors
     /// When the caller lacks the right.
@@ -86,21 +86,22 @@ impl Access {
         writer::check_producer(&self.caller, id)
     }
 
-    /// Returns a producer id that the caller may use without any right. `name` must be a valid id of at most 60 bytes.
+    /// Returns the producer id `CALLER:name`. The caller needs no special right to use an id with its own prefix.
+    /// `name` must be a valid id of at most 60 bytes.
     #[must_use]
     pub fn own_producer(&self, name: std::fmt::Arguments<'_>) -> String {
         format!("{}:{name}", self.caller.name())
     }
 
     /// Returns the highest sequence number of a producer in this broker's copy of a partition, or 0 if it has none.
-    /// Returns `None` if the partition may have forgotten the producer, which may then begin with any number.
+    /// Returns `None` if the partition may have forgotten the producer. The producer may then begin with any number.
     #[must_use]
     pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
         self.store.partitions.get(partition).map_or(Some(0), |of| of.highest_sequence(producer))
     }
 
-    /// Checks that the caller may write to a topic. A [`Writer`] checks this too. A door calls it to refuse a request
-    /// before any part of it is carried out.
+    /// Checks that the caller may write to a topic. A [`Writer`] checks this too. A protocol server calls this function
+    /// to refuse a request before any part of the request is carried out.
     ///
     /// # Errors
     /// When the caller lacks the right.
@@ -139,7 +140,7 @@ impl Access {
     /// to a [`Writer`].
     ///
     /// # Errors
-    /// When a broker runs an older release, or the caller may not write to `topic`, the topic of that record.
+    /// When a broker runs an older release, or the caller may not write to the record's `topic`.
     pub async fn allow_headers(&self, topic: &str) -> Result<(), StoreError> {
         writer::check_topic_of(&self.caller, topic)?;
         control::allow_headers(&self.store).await
@@ -180,7 +181,8 @@ impl Access {
         let is_split = tickets.len() > 1;
         for ticket in tickets {
             let partition = ticket.partition;
-            // With several partitions, a failure is reported as `Unknown`, because the others may have succeeded.
+            // If the records go to several partitions, a failure in one is reported as `Unknown`, because the other
+            // partitions may have stored their records.
             let placed = ticket.settled().await.map_err(|error| {
                 let part = format!("the request failed in partition {partition} ({error})");
                 if is_split { StoreError::Unknown(part) } else { error }
@@ -231,7 +233,7 @@ impl Access {
         control::status(&self.store)
     }
 
-    /// Returns this broker's id, and that of the metadata's leader if one is known.
+    /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
     #[must_use]
     pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
         let me = self.store.broker;
@@ -266,7 +268,8 @@ impl Access {
         control::partitions(&self.store)
     }
 
-    /// Returns the partitions. If the leader of a partition did not answer, the partition is returned without a leader.
+    /// Returns the partitions, after checking that each one's leader still answers. If a leader does not answer, its
+    /// partition is returned without a leader.
     pub async fn partitions_led(&self) -> Vec<PartitionView> {
         control::partitions_led(&self.store).await
     }
@@ -280,7 +283,7 @@ impl Access {
     /// Changes the cluster. Returns a sentence that describes the change.
     ///
     /// # Errors
-    /// When the caller may not make the change, or it was not made, or not in time.
+    /// When the caller may not make the change, or the change fails or is not complete in time.
     pub async fn change(&self, change: Change) -> Result<String, StoreError> {
         let allows = |rights: &Rights| {
             rights.has(Permission::Admin, &Pattern::all())

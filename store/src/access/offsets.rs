@@ -26,7 +26,8 @@ pub struct Extent {
 }
 
 impl Access {
-    /// Returns the range of offsets in which a partition holds the readable topics that match a pattern.
+    /// Returns the range of offsets that some topics occupy in a partition. These are the topics that match `pattern`
+    /// and that the caller may read.
     ///
     /// # Errors
     /// When the caller may read none of these topics, or there is no such partition.
@@ -62,8 +63,9 @@ impl Access {
         Ok(span::first_since(self.store.partitions.find(partition)?, time_us))
     }
 
-    /// Passes a partition's wanted records to `take`, from an offset on, until `take` returns false. Returns the offset
-    /// of the record that `take` refused, or else the end of the partition. Deleted records are skipped.
+    /// Passes a partition's records that match `filter` to `take`, starting at `from`, until `take` returns false.
+    /// Returns the offset of the record that `take` refused, or else the end of the partition. Deleted records are
+    /// skipped.
     ///
     /// # Errors
     /// When there is no such partition, or it cannot be read.
@@ -99,8 +101,9 @@ impl Access {
         }
     }
 
-    /// Passes the records at these positions to `sink`, in the order of the log. The copy of a retained record is shown
-    /// as its original. Records that were deleted, or that the caller may not read, are left out.
+    /// Passes the records at these positions to `sink`, in the order of the log. If a record is a copy that was made to
+    /// keep a retained message, `sink` gets it with the original topic. Records that were deleted, or that the caller
+    /// may not read, are left out.
     ///
     /// # Errors
     /// When the caller's credential was revoked, or a partition cannot be read.
@@ -124,9 +127,9 @@ impl Access {
         Ok(())
     }
 
-    /// Returns the retained records that match a pattern and were first stored before `ends` (an offset for each
-    /// partition). Each item holds the record's partition, its original offset, and its current offset, which
-    /// [`Self::read_at`] takes.
+    /// Finds the retained record (as in MQTT) of each topic that matches `pattern`. Only records that were first stored
+    /// before `ends` (an offset for each partition) count. Each item holds the record's partition, its original offset,
+    /// and its current offset. Pass the current offset to [`Self::read_at`].
     #[must_use]
     pub fn retained(
         &self,

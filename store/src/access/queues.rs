@@ -68,14 +68,14 @@ impl Access {
     /// Makes sure that every broker supports queues. Call it before a message is added to a [`Writer`](crate::Writer).
     ///
     /// # Errors
-    /// When a broker runs an older release, or the caller may not write to `topic`, the topic of that message.
+    /// When a broker runs an older release, or the caller may not write to the message's `topic`.
     pub async fn allow_queues(&self, topic: &str) -> Result<(), StoreError> {
         writer::check_topic_of(&self.caller, topic)?;
         control::allow_queues(&self.store).await
     }
 
-    /// Returns the queues that the caller may see, in the order of their names. The counts are those of this broker's
-    /// copy if the leader does not answer within a second.
+    /// Returns the queues that the caller may see, in the order of their names. If a partition's leader does not answer
+    /// within a second, the message counts of its queues may be out of date.
     ///
     /// # Errors
     /// When the caller's credential is no longer valid.
@@ -309,7 +309,8 @@ impl Queue {
         Ok(ids)
     }
 
-    /// Returns the id of the message that first used the deduplication id of the record at `offset`.
+    /// Returns the id of the first message that had the deduplication id `dedup`. `offset` is the position of the
+    /// record that was just stored with this deduplication id.
     async fn first_with(&self, dedup: &[u8], offset: Offset) -> Result<u64, StoreError> {
         let partition = self.partition()?;
         // If this broker's copy does not catch up in time, the record's own offset may be returned as a fallback.
@@ -380,8 +381,8 @@ impl Queue {
         self.settle(receipts, Fact::Done).await
     }
 
-    /// Puts messages back into the queue, where they wait for `delay_ms`. Returns for each receipt whether it still
-    /// belonged to the latest delivery attempt.
+    /// Puts messages back into the queue, where they wait for `delay_ms`. Returns one flag per receipt, which is true
+    /// if the receipt is from the latest delivery attempt.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::done`], and when the delay is too long.
@@ -411,7 +412,8 @@ impl Queue {
         self.settle(receipts, |messages| Fact::Hold { messages, hold_ms, any_attempt: false }).await
     }
 
-    /// Like [`Self::hold`], but the receipt of an earlier attempt counts too, if the new timeout is not shorter.
+    /// Like [`Self::hold`], but also accepts the receipt of an earlier delivery attempt, unless that would shorten the
+    /// timeout.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::hold`].
@@ -458,7 +460,8 @@ impl Queue {
             return Err(self.missing());
         }
         self.record("redrive");
-        // The request stops at the present end of the log, so a message that fails again is not moved twice.
+        // Only messages before the present end of the log are moved. So a message that fails again and returns to this
+        // queue is not moved a second time.
         let (partition, mut moved) = (self.partition()?, 0);
         let request = Request::Redrive { queue: self.name.clone(), to, below: partition.end().0 };
         loop {

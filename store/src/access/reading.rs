@@ -1,6 +1,7 @@
 //! Reads records: live, the newest of each topic, in the order of the log, and by time.
 //!
-//! A read returns the topics that are both asked for and allowed. It is refused only if there can be no such topic.
+//! A read returns the records of those requested topics that the caller may read. It is refused only if the caller's
+//! rights cover no topic that the request could match.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +22,8 @@ use crate::read::watch::Watch;
 use crate::read::{Sink, barrier};
 
 impl Access {
-    /// Checks that the caller may read at least one topic that one of the patterns could match. Returns its rights.
+    /// Checks that the caller may read at least one topic that one of the patterns could match. Returns the caller's
+    /// rights.
     ///
     /// # Errors
     /// When the caller may read none of them.
@@ -93,14 +95,14 @@ impl Access {
         live.push_batches(&self.store.partitions, take)
     }
 
-    /// Begins to watch a pattern, for [`Self::push_watched`].
+    /// Starts to track which new batches hold records that match `pattern`. Pass the result to [`Self::push_watched`].
     #[must_use]
     pub fn watch(&self, pattern: Pattern) -> Watch {
         self.store.watches.watch(pattern)
     }
 
-    /// Like [`Self::push_batches`], for a connection that has a watch for each of its subscriptions. Most batches
-    /// without a matching record are skipped.
+    /// Like [`Self::push_batches`], but skips most batches that have no matching record. `watches` must hold the result
+    /// of `watch` for each subscription of the connection.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::push_batches`].
@@ -152,7 +154,7 @@ impl Access {
     /// # Errors
     /// When the disk does not answer, or a stored record cannot be decoded.
     pub fn show(&self, newest: &[Newest], sink: Sink<'_>) -> Result<u64, StoreError> {
-        // The rights are checked again, because a long listing may outlast them.
+        // The rights are checked again, because they may be revoked during a long listing.
         let (rights, mut hidden) = (self.caller.rights()?, 0);
         let found =
             newest::show(&self.store.partitions, newest, &mut |partition, offset, record| {
@@ -266,8 +268,8 @@ impl Access {
         Ok(history::grid(&self.store, &self.readable(patterns)?, span, points))
     }
 
-    /// Returns the values of the requested topics in a period. A caller that may read a topic also gets the values of
-    /// its rollups here.
+    /// Returns the values of the requested topics in a period. The values may come from a topic's rollups (summaries of
+    /// its samples). The right to read the topic itself is enough for that.
     ///
     /// # Errors
     /// When the caller may read none of these topics, or the disk does not answer.

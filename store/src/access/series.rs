@@ -20,8 +20,9 @@ impl Access {
         behind.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
-    /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. A writer uses it
-    /// to detect duplicates. Only the right to write is checked, so the records must not be shown to the client.
+    /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. The caller uses
+    /// these records to detect duplicates before it writes. Only the right to write is checked, so the records must not
+    /// be shown to the client.
     ///
     /// # Errors
     /// When the caller may not write one of the topics, or the disk does not answer.
@@ -56,8 +57,8 @@ impl Access {
         Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
     }
 
-    /// Passes to `sink` the hourly summaries of the samples since `from_ms` that retention has deleted. Topics that the
-    /// caller may not read are left out.
+    /// Passes hourly summaries to `sink`, for the hours since `from_ms` whose raw samples retention has already
+    /// deleted. Topics that the caller may not read are left out.
     ///
     /// # Errors
     /// When the caller's credential was revoked, or the disk does not answer.

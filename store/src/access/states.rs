@@ -102,7 +102,8 @@ impl Access {
         Ok(self.store.sessions.metadata().states(|table| table.get(&key).cloned()))
     }
 
-    /// Returns the consumers whose states [`Self::show_state`] shows.
+    /// Returns the ids of the consumers that have a state of this `kind`, if the caller may see it
+    /// ([`Self::show_state`]).
     ///
     /// # Errors
     /// When the caller's credential was revoked.
@@ -114,7 +115,8 @@ impl Access {
         }))
     }
 
-    /// Registers a connection as a holder of states.
+    /// Registers a client's connection, so that it can mark saved states as in use. The marks are released after the
+    /// returned value is dropped.
     #[must_use]
     pub fn holding(&self) -> Holding {
         let holder = Holder { broker: self.store.broker.0, token: rand::random() };
@@ -122,8 +124,9 @@ impl Access {
         Holding { store: self.store.clone(), holder }
     }
 
-    /// Creates a will: a record that is stored when the client is gone. Its topic must be valid. [`Self::store_will`]
-    /// does not check the right again, so the will is stored even if the connection ends because its key was deleted.
+    /// Creates a will (as in MQTT): a record to be stored when the client's connection is lost. Its topic must be
+    /// valid. [`Self::store_will`] does not check the right again, so the will is stored even if the connection ends
+    /// because its key was deleted.
     ///
     /// # Errors
     /// When the caller may not write to the topic, or a message for a queue has a header that clients may not set.
@@ -151,14 +154,14 @@ impl Saved {
         &self.key
     }
 
-    /// Returns the state in this broker's copy.
+    /// Returns the state from this broker's copy of the metadata, or `None` if the state does not exist.
     #[must_use]
     pub fn get(&self) -> Option<Arc<ClientState>> {
         self.access.store.sessions.metadata().states(|table| table.get(&self.key).cloned())
     }
 
-    /// Replaces the state `old` by `new`. `None` stands for a state that does not exist. Returns false if another
-    /// change came before this one, or directly after it.
+    /// Replaces the state `old` by `new`. `None` stands for a state that does not exist. Returns false if the state was
+    /// no longer `old`, or if another change has already overwritten `new`.
     ///
     /// # Errors
     /// When there is no room for the state, or it is not certain that the change is stored.
@@ -218,7 +221,7 @@ impl StateWatch {
     /// Waits until the state may have changed since the last call.
     pub async fn changed(&mut self) {
         if let Some(receiver) = &mut self.receiver {
-            // The sender lives as long as it has receivers.
+            // `changed` cannot fail, because the channel's sender is kept as long as it has receivers.
             let _ = receiver.changed().await;
         }
     }

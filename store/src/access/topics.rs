@@ -24,7 +24,7 @@ pub enum Start {
     End,
     /// With the first record that was received at or after this time, in microseconds since the Unix epoch.
     Time(u64),
-    /// At this offset in every partition, or at the nearest one that the partition has.
+    /// At this offset in every partition. If a partition does not have the offset, at its nearest offset.
     Offset(Offset),
     /// Exactly at these offsets. A partition that is not named begins at its end.
     Positions(Vec<(PartitionId, Offset)>),
@@ -86,7 +86,7 @@ impl Access {
         pattern: &Pattern,
     ) -> Result<BTreeMap<String, u64>, StoreError> {
         let rights = self.check_reading(std::slice::from_ref(pattern))?;
-        // Without a majority, the list comes from this broker's copy.
+        // The error is ignored: if no majority of brokers answers, the list comes from this broker's own data.
         drop(self.catch_up().await);
         let mut counts: BTreeMap<_, _> = self.store.sessions.metadata().topics(|topics| {
             let created = topics.created().filter(|topic| pattern.matches(topic));
@@ -107,8 +107,8 @@ impl Access {
         Ok(counts)
     }
 
-    /// Returns the number of a topic's records in a partition that do not count as deleted. The number is too low while
-    /// retention has removed some of the deleted records, but not all.
+    /// Returns the number of a topic's records in a partition that do not count as deleted. Deleting a topic only marks
+    /// its records, and retention removes them later. While only some of them are removed, the result is too low.
     fn records_left(&self, partition: &Partition, topic: &str, stats: TopicStats) -> u64 {
         match self.store.sessions.metadata().topics(|topics| topics.deleted(topic, partition.id)) {
             Some(deleted) if stats.last < deleted.end => 0,

@@ -153,9 +153,9 @@ impl Mender<'_> {
         }
     }
 
-    /// If all other brokers have purged the first wanted entry, purges this log too, as far as the broker that has
-    /// purged the least. Returns whether the log was purged. Brokers that lag or do not answer are ignored, unless
-    /// `needs_all` is set.
+    /// Handles lost entries that no broker can send because all have deleted (purged) the first one. This log is then
+    /// purged too, up to the earliest point at which another broker's log begins. Returns whether the log was purged.
+    /// Brokers that lag or do not answer are ignored, unless `needs_all` is set.
     async fn skip_purged(
         &self,
         id: GroupId,
@@ -182,8 +182,8 @@ impl Mender<'_> {
         Ok(true)
     }
 
-    /// Returns the last entry that the snapshot of `peer` covers, and the snapshot. Returns `None` if `peer` still has
-    /// the first wanted entry.
+    /// Fetches the snapshot of the broker `peer`. Returns the last entry that it covers, and the snapshot itself.
+    /// Returns `None` if `peer` still has the first wanted entry.
     async fn snapshot_of(
         &self,
         peer: BrokerId,

@@ -12,9 +12,9 @@
 //! The metadata holds the list of brokers. [`crate::control`] changes that list, and then changes the members of the
 //! Raft groups to match it.
 //!
-//! Not supported: authentication. A message is accepted if it contains the cluster's id and names a member as its
-//! sender. Anyone who can read the messages between brokers can forge them, so the port for these messages must be
-//! reachable only from a private network.
+//! This module does not authenticate brokers. It accepts a message that contains the cluster's id and names a member as
+//! its sender. Brokers that have a secret authenticate each other with mutual TLS (`broker/src/doors/peer/`). Without a
+//! secret, anyone who can read the messages can forge them, so the port must be on a private network.
 
 mod door;
 mod faults;

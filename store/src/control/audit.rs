@@ -25,7 +25,7 @@ struct Payload<'a> {
     broker: u64,
 }
 
-/// Writes this broker's entries until it stops.
+/// Writes this broker's audit entries to the audit topic, until the broker stops.
 pub async fn keep_audit(store: Arc<Store>) {
     let rounds = async {
         loop {

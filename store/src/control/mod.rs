@@ -5,10 +5,10 @@
 //! - `quorum`: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - `keeper`: moves copies and leaders to the brokers that should have them
 //! - `consumers`: sets the positions of a consumer back, or deletes them on request or when the consumer has expired
-//! - `topics`: notes that a topic was created or deleted
+//! - `topics`: stores in the metadata that a topic was created or deleted
 //! - `states`: releases the saved states of clients that are gone, stores their wills, and deletes expired states
 //! - `audit`: writes the audit log
-//! - `level`: which formats may be written
+//! - `level`: decides when the cluster may write a newer version of the data format
 //! - `view`: the present state of the cluster, for users
 //! - `ready`: whether this broker can serve clients
 //!

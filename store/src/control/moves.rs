@@ -21,14 +21,15 @@ use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::{MOVER_PREFIX, Writer};
 
-/// About this many bytes are moved at a time, which is at most 4,096 messages. A partition remembers twice as many
-/// sequence numbers of a producer, so it recognizes a repeated move.
+/// About this many bytes are moved at a time, which is at most 4,096 messages. A partition remembers the last 8,192
+/// sequence numbers of each producer, so it recognizes every message of a repeated move.
 const BYTES: u64 = 256 << 10;
 
 /// The pause after a move has failed, for example because the new queue is full.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Starts a task for each partition that runs its dispatcher and moves its messages, until the broker stops.
+/// Starts one task for each partition. The task runs the dispatcher of the partition's queues, and moves messages to
+/// other queues, until the broker stops.
 pub fn keep_queues(store: &Arc<Store>) {
     for index in 0..store.partitions.len() {
         let store = store.clone();
@@ -95,7 +96,8 @@ async fn move_some(
         }
     });
     reading.await?;
-    // A message that is refused for too old a sequence number counts as stored, because later messages are stored.
+    // A message may be refused because its sequence number is too old to check. That counts as success: later messages
+    // are stored, so an earlier attempt has stored this one too.
     for ticket in writer.hand_in().await {
         ticket.settled().await?;
     }

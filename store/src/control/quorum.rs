@@ -55,7 +55,7 @@ pub(super) async fn survives_without(store: &Store, without: BrokerId) -> Result
     }
 }
 
-/// Returns whether a broker replies now.
+/// Sends a status request to `broker`, and returns whether it replies.
 pub(super) async fn answers(store: &Store, broker: BrokerId) -> bool {
     ask(store, broker).await.is_some()
 }

@@ -25,15 +25,15 @@ use crate::writer::{Writer, may_write};
 /// The pause between two rounds. Wills and sessions are timed in whole seconds.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// For how many rounds a broker must be shown as dead before its clients count as gone. A broker that has just
-/// started, or was suspended, shows all others as dead for a moment.
+/// A broker's clients count as gone only after the broker has appeared dead for this many rounds. The delay is needed
+/// because a broker that has just started, or was suspended, sees all others as dead for a moment.
 const DEAD_ROUNDS: u32 = 3;
 
 /// The approximate total size, in bytes, of the states that one metadata command may change.
 const COMMAND_BYTES: u64 = 2 << 20;
 
-/// The longest grace period before an expired state is deleted. The period is otherwise a tenth of the state's
-/// `keep_ms`. It does not depend on the wall clock, so a wrong clock does not delete states at once.
+/// An expired state is deleted after a grace period: a tenth of its `keep_ms`, but at most this long. The period does
+/// not depend on the wall clock, so a wrong clock does not delete states at once.
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Periodically releases and deletes saved states and stores wills, until the broker stops.
@@ -50,7 +50,8 @@ pub async fn keep_states(store: Arc<Store>) {
     store.stopping.run_until_cancelled(rounds).await;
 }
 
-/// Stores wills. A will that the cluster refuses, for example because its queue is full, is reported and dropped.
+/// Stores wills, the records that clients have left to be written when they are gone. A will that the cluster refuses,
+/// for example because its queue is full, is reported and dropped.
 ///
 /// # Errors
 /// When it is not certain that the other wills are stored.
@@ -66,13 +67,13 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
 
 struct Keeper<'a> {
     store: &'a Arc<Store>,
-    /// For how many rounds each broker that holds a state has been shown as dead.
+    /// For each broker whose connections hold saved states: the number of rounds for which it has appeared dead.
     dead: BTreeMap<u64, u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
 }
 
-/// What happens to a state next.
+/// The next step in the cleanup of a client's saved state, after the client is gone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Release,
@@ -119,7 +120,7 @@ impl Keeper<'_> {
     /// not outlast the revocation of a key.
     fn allowed_will<'s>(&self, state: &'s ClientState) -> Result<Option<&'s Will>, StoreError> {
         let Some(will) = &state.will else { return Ok(None) };
-        // The client of an open broker has no account.
+        // The account is empty if the broker requires no login. There are then no rights to check.
         if state.account.is_empty() {
             return Ok(Some(will));
         }

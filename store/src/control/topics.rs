@@ -5,11 +5,11 @@ use crate::error::StoreError;
 use crate::sessions::{Deleted, LEVEL_QUEUES, MetaCommand, NOTES_MAX, TopicChange};
 use crate::store::Store;
 
-/// Notes whether a topic exists, and which of its records count as deleted.
+/// Stores in the metadata whether a topic exists, and which of its records count as deleted.
 ///
 /// # Errors
-/// When the registry is full, the metadata cannot be written, or a broker runs a release that does not know this
-/// command.
+/// When the registry of topics is full, the metadata cannot be written, or a broker runs a release that does not know
+/// this command.
 pub async fn change_topic(
     store: &Store,
     name: &str,

@@ -47,7 +47,7 @@ pub struct BrokerView {
     pub voter: bool,
     /// The size of the broker's records on disk in bytes, if the broker has reported it.
     pub disk_bytes: Option<u64>,
-    /// The fault that was injected into the broker, if there is one and the broker replies.
+    /// The fault that was injected into the broker for testing. `None` if there is none, or the broker does not reply.
     pub fault: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Writes the definitions of tables (`jobs/tables/NAME`) again before retention deletes them.
+//! Writes the definitions of SQL tables (topics `jobs/tables/NAME`) again before retention deletes them.
 //!
 //! A definition is written once and must last until its table is dropped. Retention makes no exceptions, so the leader
 //! of the metadata's Raft group keeps a recent copy in the log, as it does with the rollups of 30 days.
@@ -16,7 +16,7 @@ use crate::read::newest::{Newest, newest, show};
 use crate::store::Store;
 use crate::writer::Writer;
 
-/// Renews each definition that is over an hour old, or lies in the older half of its partition.
+/// Writes a table's definition to the log again if it is over an hour old, or lies in the older half of its partition.
 pub(super) async fn renew(store: &Arc<Store>) -> Result<(), StoreError> {
     let patterns: Vec<_> = Pattern::new(&format!("{TABLES}/+")).into_iter().collect();
     let now_ms = store.stamp.now_us() / 1000;

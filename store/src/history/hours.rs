@@ -21,8 +21,8 @@ pub struct Hour {
     pub max: f64,
 }
 
-/// Passes to `sink` the hourly summaries of these topics. Only hours that end between `from_ms` and the time of the
-/// partition's oldest record are included.
+/// Passes to `sink` the hourly summaries of these topics. An hour is included only if it ends at or after `from_ms`,
+/// and before the oldest record that the partition still has.
 pub(crate) fn deleted_hours(
     store: &Store,
     topics: &[&str],

@@ -46,8 +46,8 @@ const LATE_MS: u64 = 24 * HOUR_MS;
 /// memory.
 const TOGETHER: usize = 128;
 
-/// The values of `LATE_MS` and `TOGETHER` for time series (metrics with labels). These have no shorter rollups, so each
-/// read goes through all their samples.
+/// The values of `LATE_MS` and `TOGETHER` for time series (metrics with labels). Time series have no one-minute or
+/// five-minute rollups, so each read goes through all their samples.
 const SERIES_LATE_MS: u64 = HOUR_MS;
 const SERIES_TOGETHER: usize = 1024;
 
@@ -94,7 +94,8 @@ async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Resu
         samples.into_iter().map(|newest| (newest.topic, None)).collect();
     for month in newest(&store.partitions, &MONTHS.patterns(&of_samples)) {
         let topic = MONTHS.topic_of_samples(&month.topic).to_owned();
-        // A series without samples is skipped. Only samples hold its labels, and a rollup is useless without them.
+        // A time series with no samples left is skipped. Its labels are only in its samples, and a rollup is useless
+        // without labels.
         if !topic.starts_with(series::PREFIX) || last_ms.contains_key(&topic) {
             last_ms.insert(topic, Some(month.time_us / 1000));
         }

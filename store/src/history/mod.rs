@@ -83,7 +83,7 @@ const SAMPLES: Kind = Kind { prefix: "", source: "samples", ms: 0, read_bytes_ma
 /// The longest period that is read from raw samples alone, without rollups.
 const SAMPLES_MS_MAX: u64 = 15 * MINUTE_MS;
 
-/// How long after the end of its period a rollup may arrive, in milliseconds. The time also allows for
+/// How long after the end of its period a rollup may arrive, in milliseconds. This limit includes a margin for
 /// differences between clocks. Until a rollup has arrived, the records that it summarizes are read instead.
 const TAIL_MS: u64 = 3 * MINUTE_MS;
 

@@ -75,7 +75,7 @@ impl Foundation<'_> {
         Ok((log, report))
     }
 
-    /// Reports what was found when a log was opened.
+    /// Adds an event for each problem that was found when a log was opened, such as damage or an unfinished write.
     fn tell(&self, name: &str, report: &OpenReport) {
         for damage in &report.damaged {
             self.events.error(

@@ -18,8 +18,8 @@ use crate::sessions::Sessions;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
 
-/// The maximum number of workers that wait for messages at other brokers. A connection between brokers carries 1,024
-/// requests at a time. Further workers wait at this broker.
+/// At most this many workers of queues may wait for messages at a leader on another broker. Each keeps a request open,
+/// and a connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
 const FAR_WAITS_MAX: usize = 1000;
 
 impl Foundation<'_> {

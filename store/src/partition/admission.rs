@@ -10,8 +10,8 @@
 //! broker has led since this leader was elected, it may have accepted further numbers. But then this leader's proposals
 //! are no longer appended.
 //!
-//! A [`GAPLESS`] producer must continue after its highest sequence number. The leader proposes nothing else while
-//! records of such a producer are on their way, because Raft may refuse one proposal and store the next.
+//! A [`GAPLESS`] producer is not allowed to skip a sequence number. The leader proposes nothing else while records of
+//! such a producer are on their way, because Raft may refuse one proposal and store the next.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,7 +27,7 @@ use super::sequences::{GAPLESS, Known, Table};
 pub(super) struct LetIn(HashMap<Box<str>, BTreeMap<u64, u32>>);
 
 impl LetIn {
-    /// Whether one of the producers may not skip sequence numbers.
+    /// Whether the proposal has a record from a `GAPLESS` producer, which is not allowed to skip sequence numbers.
     pub(super) fn has_gapless(&self) -> bool {
         self.0.keys().any(|producer| producer.ends_with(GAPLESS))
     }
@@ -141,7 +141,7 @@ fn decide(
         .or_else(|| gap_before(once, stored, let_in).map(|next| Each::Known(Outcome::Early(next))))
 }
 
-/// Returns the sequence number that must come next, if this record skips it and its producer may not skip numbers.
+/// Checks that a `GAPLESS` producer skips no sequence number. If this record skips one, returns the expected number.
 fn gap_before(once: Once<'_>, stored: &Table, let_in: &LetIn) -> Option<u64> {
     if !once.producer.ends_with(GAPLESS) {
         return None;

@@ -21,11 +21,12 @@ use tokio::time::Instant;
 use crate::error::StoreError;
 use crate::stamp::Stamp;
 
-/// The maximum size of a batch whose messages are handed to waiting workers in the same commit. The batch must be
-/// copied to add the `take` facts. A larger batch takes so long to write that saving a second commit gains little.
+/// Up to this batch size, new messages are stored and assigned to waiting workers in a single commit. This requires a
+/// copy of the batch, to append the assignments (`take` facts). A larger batch takes so long to write that saving the
+/// second commit gains little.
 const CLAIMED_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of workers that are served from one batch.
+/// At most this many waiting workers are assigned messages in the commit that stores a new batch.
 const CLAIMS_MAX: usize = 1024;
 
 /// The parameters of a worker's request for messages.
@@ -35,18 +36,18 @@ pub struct Wanted {
     pub max: u32,
     /// How long to wait for the first message.
     pub wait_ms: u32,
-    /// The visibility timeout, or `None` to use the queue's setting.
+    /// How long the messages stay hidden from other workers (the visibility timeout). `None` uses the queue's setting.
     pub hold_ms: Option<u32>,
-    /// Whether the answer may hold several messages of one group.
+    /// Whether the worker may get several messages of the same message group at once.
     pub whole_groups: bool,
 }
 
 /// A worker that waits for messages.
 pub struct Waiter {
     pub wanted: Wanted,
-    /// The name of the worker in the log.
+    /// The worker's name. It is written to the log when messages are assigned to the worker.
     pub by: String,
-    /// The time at which the worker gets an empty answer.
+    /// If no message is available by this time, the worker gets an empty answer.
     pub until: Instant,
     pub answer: oneshot::Sender<Result<Grant, StoreError>>,
 }
@@ -68,7 +69,8 @@ pub struct Job {
 /// The content that a [`Job`] writes to the log.
 pub enum Work {
     Fact(Fact),
-    /// Moves some of the messages that have an id below `below` and that no worker holds.
+    /// Moves messages to another queue, such as dead letters back to their origin. One job moves a limited number. Only
+    /// messages with an id below `below` are moved, and only if no worker holds them.
     Redrive {
         to: Option<QueueName>,
         below: u64,
@@ -81,13 +83,13 @@ pub enum Work {
 /// The result of a [`Job`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Written {
-    /// See [`Table::confirms`].
+    /// For each receipt in the written fact, whether the requested change took effect. See [`Table::confirms`].
     pub confirmed: Vec<bool>,
     /// The number of messages that were moved to another queue or copied to the end of the log.
     pub messages: u64,
 }
 
-/// The requests that wait, oldest first.
+/// The requests that the dispatcher has not served yet, oldest first: writes (`jobs`), and workers that want messages.
 #[derive(Default)]
 pub struct Requests {
     pub jobs: VecDeque<Job>,
@@ -125,12 +127,12 @@ impl Desk {
         Moment { log_ms: self.stamp.now_us() / 1000, steady_ms: self.stamp.steady_ms() }
     }
 
-    /// Locks the table. Its timers may be overdue.
+    /// Locks the table of queues. Unlike `table_now`, does not release messages whose delay or timeout has passed.
     pub fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock()
     }
 
-    /// Locks the table and brings its timers up to the present time, which is returned too.
+    /// Locks the table of queues, and releases the messages whose delay or timeout has passed. Also returns the time.
     pub fn table_now(&self) -> (MutexGuard<'_, Table>, Moment) {
         let (mut table, now) = (self.table.lock(), self.now());
         table.advance(now);
@@ -151,8 +153,8 @@ impl Desk {
         self.table().room(queue, kept_bytes, self.now()).map_err(StoreError::Busy)
     }
 
-    /// Applies the records of a committed batch. The lock is held throughout, so that no other worker can be offered a
-    /// message whose `take` is in the same batch.
+    /// Applies the records of a committed batch. The table stays locked for the whole batch. Otherwise a new message
+    /// could be offered to a worker although a later record of the batch assigns it to another.
     pub(super) fn apply(&self, base: Offset, body: &Body) {
         let (mut table, now) = (self.table(), self.now());
         for (offset, record) in (base.0..).zip(body.records().map_while(Result::ok)) {
@@ -212,8 +214,9 @@ impl Desk {
         claims
     }
 
-    /// Answers a worker whose `take` fact is committed. `base` is added to the ids of the claim. The worker gets only
-    /// the messages on which the `take` had an effect, because an earlier fact may have changed some of them.
+    /// Sends a worker its messages, after their assignment (the `take` fact) is committed. `base` is added to the
+    /// claim's ids, which may be positions within a batch. A message is left out if the assignment had no effect on it,
+    /// because an earlier fact changed its state.
     pub fn grant(&self, claim: Claim, base: Offset) {
         let Claim { queue, waiter, hold_ms, mut receipts } = claim;
         receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
@@ -231,7 +234,7 @@ impl Desk {
         drop(self.submit(queue, Work::Fact(fact)));
     }
 
-    /// Passes a job to the dispatcher.
+    /// Queues a write for the dispatcher, the task that writes the queues' records. Returns a channel for the result.
     pub fn submit(
         &self,
         queue: QueueName,
@@ -245,7 +248,7 @@ impl Desk {
 }
 
 impl Claim {
-    /// Creates the claim of a worker on these messages.
+    /// Assigns the messages in `receipts` to a worker, with the worker's visibility timeout or else the queue's.
     pub fn new(table: &Table, queue: QueueName, waiter: Waiter, receipts: Vec<Receipt>) -> Self {
         let of_queue = table.get(queue.as_str()).map(|queue| queue.settings().hold_ms);
         let hold_ms = waiter.wanted.hold_ms.or(of_queue);

@@ -140,7 +140,8 @@ impl Following {
         self.refused
     }
 
-    /// Notes whether the broker at the other end of the stream still leads, as far as this broker knows.
+    /// Notes whether the broker at the other end of the stream still leads. If not, the stream ends: at once if every
+    /// batch is answered, and otherwise after `LEAVE_WAIT`.
     pub(super) fn leads(&mut self, leads: bool, now: Instant) {
         if leads {
             self.leave_at = None;

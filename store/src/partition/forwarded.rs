@@ -124,8 +124,8 @@ impl Visit {
         let Ok(permit) = room.acquire_many_owned(bytes.min(BYTES_MAX)).await else {
             return Ticket::Known(Said::Batch(Err(ProduceError::NotLeader)));
         };
-        // A byte search finds the topics of queues, because a batch holds topic names in full. A false match in a
-        // payload only costs time.
+        // Checks whether the batch has messages for a queue. Searching the raw bytes for the queues' topic prefix is
+        // enough, because a batch holds topic names in full. A false match in a payload only costs time.
         let has_messages = memchr::memmem::find(&body.bytes, TOPIC_PREFIX.as_bytes()).is_some();
         let (parcel, answer) = Parcel::new(body, once, permit);
         match self.entrance.mailbox.send(parcel.with_messages(has_messages).over(stream)).await {

@@ -98,7 +98,7 @@ struct Flight {
     parcel: Parcel,
     let_in: LetIn,
     each: Option<Vec<Each>>,
-    /// The workers that get messages of this batch.
+    /// The waiting workers to which messages of this batch are assigned. They are answered when the batch is committed.
     claims: Vec<Claim>,
 }
 
@@ -324,7 +324,8 @@ impl Leading {
 /// changes of queues, may use most of the disk's reserve. Without them, a queue on a full disk could not be emptied.
 #[cold]
 fn despite(full: &NoRoom, parcel: Parcel) -> Option<Parcel> {
-    // The leader may use 75 % of the reserve, because this broker's followers may already have used 50 %.
+    // The leader may use 75 % of the reserve. The limit is above 50 %, because this broker may already have used that
+    // much as a follower of other partitions.
     let has_room = full.leaves_of_reserve(25, parcel.len() as u64);
     let keep = |waiting: &Waiting| has_room && waiting.is_own();
     parcel.keep(keep, |_| ProduceError::NoRoom(full.to_string()))

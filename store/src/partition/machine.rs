@@ -26,9 +26,9 @@ pub struct Learnt {
     pub sequences: Sequences,
     /// Creates the timestamps of the records.
     pub stamp: Arc<Stamp>,
-    /// The queues.
+    /// The partition's work queues, and the requests that wait for them.
     pub desk: Arc<Desk>,
-    /// The retained records.
+    /// The position of each topic's retained record, which retention must not delete.
     pub retained: Retained,
     newest_us: AtomicU64,
 }

@@ -99,11 +99,11 @@ pub struct Partition {
     pub(crate) peers: Arc<Peers>,
     /// Cancelled when the partition accepts no more records.
     pub(crate) stop: CancellationToken,
-    /// The partition's queues.
+    /// The partition's work queues, and the requests that wait for them.
     pub(crate) desk: Arc<Desk>,
     /// Notified when messages must move to another queue.
     pub(crate) moving: Notify,
-    /// Held while the leader copies unfinished messages of queues to the end of the log.
+    /// Held while the leader saves unfinished messages from retention, by copying them to the end of the log.
     pub(crate) carrying: Mutex<()>,
     streams: Arc<Streams>,
     learnt: Arc<Learnt>,
@@ -173,12 +173,13 @@ impl Partition {
         self.learnt.stamp.now_us()
     }
 
-    /// Returns the retained records.
+    /// Returns the table of each topic's retained record, which retention must not delete.
     pub fn retained(&self) -> &Retained {
         &self.learnt.retained
     }
 
-    /// Returns the highest sequence number of a producer in this broker's copy, as `sequences::Table` does.
+    /// Returns the highest sequence number of a producer in this broker's copy, or 0 if it has stored no record.
+    /// Returns `None` if the partition may have forgotten the producer.
     pub fn highest_sequence(&self, producer: &str) -> Option<u64> {
         self.learnt.sequences.read(|table| table.highest(producer))
     }
@@ -208,8 +209,8 @@ impl Partition {
         self.mailbox.take(batch).await
     }
 
-    /// Stores records that the leader of `term` has written about its queues. They are never passed to another leader,
-    /// and they may use a part of the disk's reserve.
+    /// Stores records that this broker creates as the leader in `term`, such as state changes of queues. They are never
+    /// passed to another leader, and they may use a part of the disk's reserve.
     ///
     /// # Errors
     /// When it is not certain that the records are stored.
@@ -217,8 +218,8 @@ impl Partition {
         self.store(Parcel::own(body, self.streams.begin(self.peers.me(), term))).await
     }
 
-    /// Stores records that retention must not lose, whichever broker leads. On the leader, they may use a part of the
-    /// disk's reserve.
+    /// Stores copies of retained records before retention deletes the originals. Any broker may call this. On the
+    /// leader, the copies may use a part of the disk's reserve.
     ///
     /// # Errors
     /// When it is not certain that the records are stored.

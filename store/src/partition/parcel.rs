@@ -44,7 +44,7 @@ pub struct Parcel {
     pub(super) body: Body,
     /// The number of records that have a sequence number (PRODUCE_ONCE).
     pub(super) once: u32,
-    /// Whether a record may be a message for a queue.
+    /// Whether the parcel may contain messages for a work queue.
     pub(super) has_messages: bool,
     waiting: Vec<Waiting>,
 }
@@ -59,7 +59,8 @@ impl Parcel {
         Self::of_one(body, once, Some(permit))
     }
 
-    /// Returns a parcel with the leader's own records, which are valid only in the term of `stream`.
+    /// Returns a parcel with records that the leader itself created. They are stored only if this broker still leads in
+    /// `stream.term`.
     pub(super) fn own(body: Body, stream: StreamId) -> (Self, AnswerReceiver) {
         let (parcel, told) = Self::of_one(body, 0, None);
         (parcel.over(stream), told)

@@ -51,8 +51,8 @@ pub enum Outcome {
     /// The record may be a repeat. This cannot be checked, because the partition has forgotten the producer's older
     /// sequence numbers. The value is the highest forgotten sequence number.
     TooOld(u64),
-    /// The record is not stored, because its producer may not skip sequence numbers. The value is the number that must
-    /// come next.
+    /// The record is not stored, because it skips a sequence number and its producer is `GAPLESS`. The value is the
+    /// number that must come next.
     Early(u64),
 }
 

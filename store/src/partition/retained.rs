@@ -1,8 +1,8 @@
 //! The retained record of each topic: the newest one that has the header [`RETAIN`]. An empty payload clears it.
 //!
 //! Retention must not delete a retained record, so a copy is appended to the topic [`COPIES`] first. The key of a copy
-//! names the offset that it replaces. A copy has no effect if the topic has a newer retained record by then, so any
-//! broker may write one at any time.
+//! holds the offset of the record that the copy replaces. A copy has no effect if the topic has a newer retained record
+//! by then, so any broker may write one at any time.
 //!
 //! A snapshot holds the current table of retained records. A restored table ignores the records that it already covers.
 
@@ -28,14 +28,14 @@ struct Position {
     first: u64,
 }
 
-/// The retained records of a partition.
+/// The position of each topic's retained record (its newest record with the header `RETAIN`) in one partition.
 #[derive(Debug, Default)]
 pub struct Retained(RwLock<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
     positions: TopicTree<Position>,
-    /// The records before this offset are applied.
+    /// The table already reflects all records before this offset. If one of them is applied again, it is ignored.
     next: u64,
 }
 
@@ -91,8 +91,8 @@ impl Retained {
         }
     }
 
-    /// Calls `visit` for each retained record that matches a pattern and was first stored before `end`. It gets the
-    /// topic, the offset at which the record was first stored, and its present offset.
+    /// Calls `visit` for each retained record that matches a pattern and was first stored before `end`. `visit` gets
+    /// the topic, the offset at which the record was first stored, and its present offset.
     pub fn matching(
         &self,
         pattern: &Pattern,

@@ -40,8 +40,8 @@ const PRODUCERS_MAX: usize = 16_384;
 /// a producer starts a new run every second.
 const RUNS_MAX: usize = 1 << 20;
 
-/// A producer whose id has this ending may not skip a sequence number. A record that would leave a gap is refused, so
-/// that it cannot overtake an earlier record that the producer has to send again.
+/// If a producer's id ends with this suffix, the producer is not allowed to skip a sequence number. A record that would
+/// leave a gap is refused, so that it cannot overtake an earlier record that the producer has to send again.
 pub const GAPLESS: &str = ".$gapless";
 
 /// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.

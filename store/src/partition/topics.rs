@@ -30,8 +30,8 @@ pub struct TopicStats {
     pub last: u64,
     /// The time of the newest record, in microseconds since the Unix epoch.
     pub last_time_us: u64,
-    /// A reader that resumes before this offset has missed a record of the topic that retention has deleted. The value
-    /// may be too low, because retention knows only the number of deleted records, not their offsets.
+    /// Retention has deleted records of this topic. A reader that resumes before this offset has missed at least one of
+    /// them. The offset may be too low, because retention knows only how many records it deleted, not where they were.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lost_before: u64,
 }
@@ -108,7 +108,8 @@ impl Topics {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
-    /// Returns the index in `topics` and the statistics of each listed topic that the partition has.
+    /// Looks up each of `topics` in this partition. For each one found, returns its index in `topics` and its
+    /// statistics.
     #[must_use]
     pub fn among(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();

@@ -18,7 +18,7 @@ use crate::replication::{Kind, PeerError, Role};
 /// The pause before a request is repeated. It is much shorter than an election.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How often a worker that cannot wait at the leader looks at this broker's copy of its queue.
+/// If too many workers already wait at other brokers, a worker polls this broker's copy of its queue at this interval.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Sends a request to the leader and returns the answer. `far_waits` limits the number of workers that wait at other
@@ -78,7 +78,7 @@ pub async fn ask(
     })
 }
 
-/// Returns a copy of the request that waits for messages only up to `until`.
+/// Returns a copy of the request. A request for messages first gets its waiting time set to end at `until`.
 fn waiting(request: &mut Request, until: Instant) -> Request {
     if let Request::Receive { wanted, .. } = request {
         let left = until.saturating_duration_since(Instant::now());
@@ -87,7 +87,7 @@ fn waiting(request: &mut Request, until: Instant) -> Request {
     request.clone()
 }
 
-/// Asks another broker. Returns `None` if it has refused the request without acting on it.
+/// Sends the request to a leader on another broker. Returns `None` if the leader refused it without acting on it.
 async fn ask_far(
     partition: &Partition,
     leader: BrokerId,
@@ -113,8 +113,8 @@ async fn ask_far(
     }
 }
 
-/// Returns a permit to wait at the leader. Without a permit, the worker waits here until this broker's copy shows a
-/// message for it, or its time is up.
+/// Waits for a permit from `far_waits`, which allows a worker to wait for messages at the leader. Returns `None` if
+/// this broker's copy of the queue shows a message first, or if the time is up.
 async fn wait_here<'a>(
     partition: &Partition,
     request: &Request,
@@ -140,7 +140,7 @@ async fn wait_here<'a>(
 /// broker has applied the copies.
 ///
 /// # Errors
-/// When the leader has not done so.
+/// When the leader does not confirm the copies, or this broker does not apply them in time.
 pub async fn carry(partition: &Partition, below: Offset) -> Result<(), StoreError> {
     while ask(partition, Request::Carry { below: below.0 }, None).await?.written.messages > 0 {}
     let applied = partition.group().barrier(PRODUCE_WAIT).await;

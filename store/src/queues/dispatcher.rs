@@ -21,22 +21,25 @@ use crate::partition::Partition;
 use crate::partition::desk::{Claim, Grant, Job, Requests, Work, Written};
 use crate::replication::Role;
 
-/// A round takes no further request when its batch has this many bytes.
+/// The dispatcher writes one batch in each round. At this size in bytes, further requests wait for the next round.
 const ROUND_BYTES: usize = 1 << 20;
 
-/// The longest time between two rounds while a timer runs. The limit is needed because the clock for timestamps may
-/// change meanwhile, and because disconnected workers are removed only during a round.
+/// The longest time that the dispatcher sleeps while it waits for a deadline, such as the end of a message's delay. The
+/// limit is needed because the clock for timestamps may change meanwhile, and because disconnected workers are removed
+/// only during a round.
 const REST_MAX: Duration = Duration::from_secs(1);
 
 /// The pause after a round that failed. Without it, a full disk would keep the dispatcher busy.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Dispatches whenever this broker leads the partition, until the partition stops.
+/// Serves the requests for a partition's queues whenever this broker leads the partition. Runs until the partition
+/// stops.
 pub async fn dispatch(partition: &Partition) {
     let (desk, mut roles) = (&partition.desk, partition.group().roles());
     loop {
         let role = *roles.borrow_and_update();
-        // Only the leader's timers have an effect. Followers restart theirs too, so that they show the same counts.
+        // Visibility timeouts restart at each change of role. Only those of the leader have an effect. Followers
+        // restart theirs too, so that they report the same message counts.
         desk.table().restart_timeouts(desk.now());
         let leading = async {
             match role {
@@ -50,7 +53,8 @@ pub async fn dispatch(partition: &Partition) {
             changed = roles.wait_for(|now| *now != role) => changed.is_ok(),
             () = leading => false,
         };
-        // The callers notice that their requests are dropped, and ask the next leader.
+        // The role has changed or the partition stops, so all waiting requests are dropped. Their callers notice this,
+        // and ask the next leader.
         *desk.requests.lock() = Requests::default();
         if !goes_on {
             return;
@@ -79,7 +83,8 @@ async fn lead(partition: &Partition, term: Term) {
 struct Round {
     body: BodyBuilder,
     time_us: u64,
-    /// Each job with the number of messages that it moves.
+    /// The write requests in this batch. Each has the number of messages that it moves, which is 0 except for a
+    /// redrive.
     jobs: Vec<(Job, u64)>,
     claims: Vec<Claim>,
 }

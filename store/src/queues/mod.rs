@@ -1,5 +1,5 @@
-//! Work queues on the partitions' logs. The crate `aklight-queue` has their rules; this module adds the leader, the
-//! disk and the other brokers.
+//! Work queues on the partitions' logs. The crate `aklight-queue` implements the rules of queues. This module runs them
+//! on the partition's leader, reads messages from the disk, and forwards requests between brokers.
 //!
 //! ```text
 //! access ─▶ asking ─┬─ this broker leads ────────────────▶ serving ─▶ desk ─▶ dispatcher ─▶ the partition's log

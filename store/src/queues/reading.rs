@@ -10,7 +10,8 @@ use crate::partition::Partition;
 use crate::partition::desk::Work;
 use crate::read::reader;
 
-/// Passes the messages of `pieces` to `sink` in order. Each comes with its id, in the form in which it was sent.
+/// Passes the messages of `pieces` to `sink` in order. `sink` gets each message's id, and its record as the client sent
+/// it.
 ///
 /// A message whose record is gone is left out. Usually retention has just copied the message to the end of the log.
 /// Otherwise the record is damaged and has no copy. The message is then removed, because it would block its group and
@@ -28,7 +29,7 @@ pub async fn read(
     let mut lost = Vec::new();
     while let Some((_, id, from)) = wanted.first() {
         if from >= partition.end().0 {
-            // The read waits for the high watermark, which advances just after the queue's table is updated.
+            // The queue learns of a message just before the high watermark makes its record readable, so wait for that.
             partition.reach(Offset(from + 1)).await;
         }
         let batches = match reader::read_one(partition, Offset(from)) {
@@ -73,10 +74,10 @@ fn as_sent(record: &Record<'_>, sink: impl FnOnce(&Record<'_>)) {
     }
 }
 
-/// The messages that are not read yet.
+/// A cursor over the messages that remain to be read. Each `Piece` is a range of messages with consecutive ids.
 struct Places<'a> {
     pieces: &'a [Piece],
-    /// How many messages of the first piece are read.
+    /// The number of messages of `pieces[0]` that were already read.
     used: u32,
 }
 

@@ -23,9 +23,11 @@ pub enum Request {
     Receive { queue: QueueName, wanted: Wanted, by: String },
     /// Writes a fact, which is a change of the queue's state.
     Write { queue: QueueName, fact: Fact },
-    /// Moves some of the messages that have an id below `below` and that no worker holds.
+    /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
+    /// Only messages with an id below `below` are moved, and only if no worker holds them.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
-    /// Copies some of the unfinished messages before the offset `below` to the end of the log.
+    /// Saves unfinished messages before the offset `below` from retention, by copying them to the end of the log. One
+    /// request copies at most one batch.
     Carry { below: u64 },
 }
 
@@ -36,7 +38,7 @@ pub struct QueueAnswer {
     pub tasks: Tasks,
 }
 
-/// The errors that the leader sends to another broker, in the categories that the receiver must distinguish.
+/// The form in which the leader sends a `StoreError` to another broker. Errors without a variant here become `Broken`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Refusal {

@@ -35,7 +35,7 @@ pub async fn serve_peer(partition: &Partition, request: &[u8]) -> Result<Bytes, 
     Ok(encode_answer(serve(partition, request).await))
 }
 
-/// Answers a request, if this broker leads the partition until the answer is ready.
+/// Answers a request about queues. Fails if this broker does not lead the partition, or stops leading it meanwhile.
 pub(super) async fn serve(
     partition: &Partition,
     request: Request,
@@ -140,7 +140,8 @@ async fn carry(partition: &Partition, below: u64) -> Result<Written, StoreError>
     let Some((queue, pieces)) = found else { return Ok(Written::default()) };
     let (mut records, mut bytes) = (Vec::new(), 0);
     let reading = read(partition, &queue, &pieces, |_, id, record| {
-        // The table only estimates sizes. The messages that are left out follow in the next batch.
+        // `pieces` was chosen by estimated sizes, so the limit is checked again with the real sizes. Messages that do
+        // not fit follow in the next batch.
         if bytes < CARRIED_BYTES {
             bytes += u64::from(size(record));
             records.push((

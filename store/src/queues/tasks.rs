@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 /// The answer to a worker: messages in the order of their ids.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Tasks {
-    /// The receipts in the order of the records, each with the time of the first attempt.
+    /// The receipts (message ids and attempt number), in the order of the records in `body`. Each is paired with the
+    /// time at which its messages were first handed out, in Unix milliseconds.
     pub(super) receipts: Vec<(Receipt, u64)>,
     pub(super) hold_ms: u32,
     #[serde(skip)]
@@ -23,9 +24,9 @@ pub struct Task<'a> {
     pub sent_ms: u64,
     /// When the message was first handed out, in Unix milliseconds.
     pub first_taken_ms: u64,
-    /// The visibility timeout of this attempt.
+    /// How long the message stays hidden from other workers during this attempt (the visibility timeout).
     pub hold_ms: u32,
-    /// The group. It is empty for a message without a group.
+    /// The name of the message group that the message belongs to, or empty if it belongs to none.
     pub group: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],

@@ -19,8 +19,8 @@ use crate::replication::ProposeError;
 /// copy anyway and may return outdated data. A read that returns before this timeout is never outdated.
 pub const READ_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a broker waits for a partition's leader to answer, if the broker can reply to its client even without that
-/// answer.
+/// A shorter wait for a partition's leader. It is used when the broker can reply to its client even without the
+/// leader's answer.
 pub(crate) const GLANCE_WAIT: Duration = Duration::from_secs(1);
 
 /// Waits until this broker's copies of these partitions have every record that any broker has committed. If a

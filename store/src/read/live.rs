@@ -58,7 +58,7 @@ pub struct Live {
     seen: Vec<Offset>,
     // An upper bound for the positions of all subscriptions, by partition.
     furthest: Vec<Offset>,
-    // The rights of the subscriber, as of the last push. Topics that it may not read match no subscription.
+    // The rights of the subscriber, as of the last push. Records on topics that it may not read are not sent.
     rights: Rights,
     // The number of times that a pattern was added or removed, or the rights changed.
     changes: u64,
@@ -149,7 +149,7 @@ impl Live {
         self.changes += 1;
     }
 
-    /// Sets the rights for the following pushes.
+    /// Sets the subscriber's rights. Later pushes skip the topics that these rights do not allow it to read.
     pub(crate) fn restrict(&mut self, rights: Rights) {
         if !self.rights.is_same(&rights) {
             self.rights = rights;
@@ -196,7 +196,8 @@ impl Live {
         Ok(pushed)
     }
 
-    /// Makes one read in a partition. `range` begins at this connection's position.
+    /// Reads the next batches within `range` from a partition, and passes them to `take`. `range` must begin at this
+    /// connection's position.
     pub(super) fn push_range(
         &mut self,
         partition: &Partition,
@@ -261,7 +262,8 @@ impl Due<'_> {
         pushed: &mut Pushed,
     ) -> Result<Offset, StoreError> {
         let end = self.end;
-        // The index would skip deleted records silently. A read reports them as a gap.
+        // The index is not used if retention has deleted the records at `from`, because it would skip them silently.
+        // The read below reports them as a gap instead.
         if !reader::is_near(self.from, end) && self.from >= partition.start() {
             // The search for the next wanted record locks the log's index, so it must be short. If it takes too long,
             // `wanted` accepts any topic, which ends the search. Unwanted records are filtered out later.

@@ -33,7 +33,7 @@ pub struct Newest {
 pub struct AllNewest(BTreeMap<String, Newest>);
 
 impl AllNewest {
-    /// Adds topics of a partition, each with its statistics in that partition.
+    /// Adds topics of a partition. If a topic was already added from another partition, the newer record is kept.
     pub fn add(&mut self, partition: &Partition, topics: Vec<(String, TopicStats)>) {
         let when = When::of(partition);
         for (topic, stats) in topics {
@@ -121,7 +121,8 @@ pub fn show(partitions: &Partitions, all: &[Newest], sink: Sink<'_>) -> Result<u
     let mut count = 0;
     while let Some((id, first)) = places.next() {
         let Some(partition) = partitions.get(id) else { continue };
-        // The read has no end offset, because a committed batch is counted just before the partition's end advances.
+        // The read is not limited to the high watermark, because the topic statistics include a committed batch just
+        // before the high watermark advances past it.
         let batches = match reader::read_up_to(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => continue,
             read => read?,

@@ -116,8 +116,8 @@ pub fn pick(
     sink: Sink<'_>,
 ) -> Result<(), StoreError> {
     while let Some(&first) = offsets.first() {
-        // The read has no end offset, because the caller may know of a committed batch before the partition's end has
-        // advanced past it.
+        // The read is not limited to the high watermark, because the caller may learn of a committed batch just before
+        // the high watermark advances past it.
         let batch = match read_up_to(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => None,
             read => read?.into_iter().next(),

@@ -27,7 +27,8 @@ const TURN_BYTES_MAX: usize = 256 << 10;
 /// Decides which topics are wanted.
 pub struct TopicFilter {
     matcher: Matcher,
-    /// The rights of the reader. They are unlimited if they cover the whole pattern, which saves the check.
+    /// The rights of the reader. If they cover the whole pattern, `Rights::UNLIMITED` is stored instead, so that topics
+    /// need not be checked one by one.
     rights: Rights,
     /// The same test as `has`, as a closure. The log calls it with the topic names in its indexes.
     test: Box<dyn Fn(&str) -> bool + Send + Sync>,
@@ -37,7 +38,7 @@ pub struct TopicFilter {
 }
 
 impl TopicFilter {
-    /// Creates a filter for the topics that match a pattern and may be read.
+    /// Creates a filter that accepts a topic if it matches `pattern` and `rights` allow reading it.
     pub(crate) fn new(pattern: &Pattern, rights: Rights) -> Self {
         let rights = if rights.has(Permission::Read, pattern) { Rights::UNLIMITED } else { rights };
         let only = pattern.as_literal().map(|topic| Finder::new(topic).into_owned());
@@ -55,7 +56,7 @@ impl TopicFilter {
         self.matcher.matches(topic) && (self.rights.is_unlimited() || self.may_read(topic))
     }
 
-    /// This check is not inlined, because it would slow the loop over the records for all readers.
+    /// Whether the reader may read `topic`. Inlining this check would slow the loop over the records for all readers.
     #[cold]
     fn may_read(&self, topic: &[u8]) -> bool {
         self.rights.may_read(topic)
@@ -184,7 +185,8 @@ impl<'a> Scan<'a> {
     /// record.
     async fn read(&mut self) -> Result<Option<StoredPart>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
-        // The index would skip records that retention has deleted during the scan. A read reports them as a gap.
+        // The index is not used if retention has deleted the records at `next`, because it would skip them silently.
+        // The read below reports them as a gap instead.
         self.from = if reader::is_near(*next, *end) || *next < partition.start() {
             *next
         } else if partition.topics.total() > TOPICS_MANY {

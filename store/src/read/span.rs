@@ -48,7 +48,7 @@ impl Names {
         Self::new(wanted.map(|(topic, _)| topic))
     }
 
-    /// Returns those of these topics that the partition has.
+    /// Returns the set of the names in `topics` that exist in the partition.
     #[must_use]
     pub fn among(partition: &Partition, topics: &[&str]) -> Self {
         Self::new(
@@ -119,8 +119,8 @@ pub fn walk(
     walk_with(partition, names, &mut Walk { span, round: None }, budget, sink)
 }
 
-/// Like [`walk`], but reads only one round: it stops once a record of every topic was read, or at `round_us`
-/// microseconds after the first record.
+/// Like [`walk`], but stops early: once it has read a record of every topic in `names`, or when it reaches records that
+/// are `round_us` microseconds newer than the first one. Such a short read is called a round.
 ///
 /// # Errors
 /// When the disk does not answer.
@@ -186,7 +186,7 @@ fn walk_stretch<'a>(
     let mut search = partition.log.topic_search(&wanted);
     let start = match walk.round {
         Some(_) => search.start_short_scan(stretch.from, walk.span.start),
-        // Other walks avoid the short scan, which could spend a small budget on blocks without a wanted topic.
+        // `start_short_scan` is not used here. It may read blocks without a wanted topic, which could use up `budget`.
         None => partition.log.offset_at_time(stretch.from, walk.span.start),
     };
     let mut next = start.max(partition.start());
@@ -194,7 +194,8 @@ fn walk_stretch<'a>(
     while next < end {
         let from = search.next(next, end);
         if walk.round.is_some() {
-            // The read size is reset. A round is short, so a larger read would mostly decompress unwanted records.
+            // `walk_one_round` needs only a few records, so its reads stay small. A larger read would mostly decompress
+            // unwanted records.
             stride = Stride::default();
         }
         let batches = match reader::read_up_to(partition, from, end, stride.next(next, from)) {

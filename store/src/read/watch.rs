@@ -1,8 +1,9 @@
 //! Tells subscribers which parts of the log hold records for their pattern.
 //!
-//! A subscriber normally looks at every new record. With 10,000 subscribers of a topic each, that is 10,000 times too
-//! much work. So one task, the scanner, matches each new topic against the patterns of all [`Watch`]es. It notes the
-//! batch for the patterns that match, and wakes only their subscribers. The scanner runs only while there is a watch.
+//! A subscriber normally looks at every new record. If 10,000 subscribers each want a different topic, every record is
+//! examined 10,000 times but sent only once. So one task, the scanner, matches each new topic against the patterns of
+//! all [`Watch`]es. For each pattern that matches, it stores the offsets of the batch and wakes the pattern's
+//! subscribers. The scanner runs only while there is a watch.
 //!
 //! A stretch is a range of offsets that is noted for a pattern. Invariant: each record before the scanner's position
 //! that matches a pattern lies in one of that pattern's stretches. A stretch may also hold other records, so a pattern
@@ -34,7 +35,8 @@ const STRETCHES_MAX: usize = 8;
 pub struct Watches {
     partitions: Arc<Partitions>,
     patterns: Mutex<Patterns>,
-    /// The scanner's position in each partition. It changes only while `patterns` is locked.
+    /// For each partition, the offset up to which records were matched against the patterns. It changes only while
+    /// `patterns` is locked.
     scanned: Vec<AtomicU64>,
 }
 
@@ -159,8 +161,8 @@ impl Watches {
     }
 }
 
-/// Notes `stretch` for the patterns that match a topic of the batch. Returns false if the batch does not decode, or if
-/// matching has visited so many nodes (`met`) that it would delay other tasks.
+/// Adds the offset range `stretch` to every pattern that matches a topic of the batch. Returns false if the batch does
+/// not decode, or if matching has visited so many nodes (`met`) that it would delay other tasks.
 fn note_batch(
     tree: &PatternTree<Watched>,
     partition: PartitionId,
@@ -179,7 +181,7 @@ fn note_batch(
     std::iter::from_fn(|| records.next(&mut note)).all(|record| record.is_ok())
 }
 
-/// A subscriber's interest in one pattern. It ends when it is dropped.
+/// Tells one subscriber where the log has records for its pattern. Dropping it ends the subscriber's watch.
 pub struct Watch {
     watches: Arc<Watches>,
     pattern: Pattern,
@@ -187,15 +189,15 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits until the log has a record for the pattern that is newer than the last push.
+    /// Waits until records that may match the pattern have arrived since the last call of `push`.
     pub async fn changed(&mut self) {
         // The sender lives as long as this watch.
         let _ = self.stretches.changed().await;
     }
 }
 
-/// Works like [`Live::push_batches`] for a `live` that has only the patterns of these watches, and skips the other
-/// records.
+/// Works like [`Live::push_batches`], but skips the parts of the log in which `watches` found no match. `live` must
+/// subscribe only to the patterns of these watches.
 pub(crate) fn push(
     watches: &mut [Watch],
     live: &mut Live,
@@ -214,12 +216,14 @@ pub(crate) fn push(
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
 fn skip(all: &Watches, own: &[Watch], live: &mut Live, partition: PartitionId) -> Range<Offset> {
-    // The scanner notes a stretch before it advances, so its position must be read before the stretches.
+    // `scanned` must be read before the stretches (the offset ranges with matches). The scanner adds a stretch before
+    // it advances `scanned`, so in this order no match is missed.
     let (scanned, position) = (all.scanned(partition), live.next(partition));
     let after =
         |watch: &Watch| watch.stretches.borrow()[partition.0 as usize].after(position, scanned);
     let first = own.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
-    // The stretches of the other patterns are complete only up to `scanned`.
+    // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not noted
+    // yet.
     let known = scanned.max(position);
     let next = first.map_or(known..known, |first| first.start.min(known)..first.end);
     live.reach(partition, next.start);

@@ -57,7 +57,7 @@ pub(super) struct Alone {
     failed: watch::Sender<Option<String>>,
 }
 
-/// The index and the offset of the next entry.
+/// The position at which the next entry is appended: its index in the Raft log, and the offset of its first record.
 struct Order {
     index: u64,
     offset: Offset,

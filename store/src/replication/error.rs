@@ -13,8 +13,8 @@ pub struct GroupError {
     pub(super) cause: io::Error,
 }
 
-/// The words by which the error of [`too_new`] is recognized. Its kind cannot be used, because openraft passes on
-/// only the text of an error.
+/// The error of [`too_new`] is recognized by this text. Its `io::ErrorKind` cannot be used for that, because openraft
+/// passes on only the text of an error.
 const TOO_NEW: &str = "a newer release has written the cluster's metadata";
 
 /// Returns the error for metadata that this release cannot read. `what` says which part cannot be read.

@@ -111,7 +111,7 @@ impl Group {
     /// When the stored state is damaged, or this broker does not become the leader.
     pub async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let id = config.id;
-        // This is a separate task, so that groups read their logs in parallel.
+        // `recover` runs in a separate task, so that several Raft groups can read their logs in parallel.
         let started = AbortOnDropHandle::new(tokio::spawn(Self::recover(config))).await;
         let died = |died| GroupError { id, what: "does not start", cause: io::Error::other(died) };
         started.map_err(died)?

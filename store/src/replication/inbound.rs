@@ -155,11 +155,12 @@ impl Group {
         committed_entries(&self.log, committed, from, to)
     }
 
-    /// Returns the snapshot that replaces the entry `index`, for a broker that repairs its copy. The bytes are empty
-    /// if this broker still has that entry.
+    /// Serves another broker that repairs its copy and needs the entry `index`. If this broker has purged that entry,
+    /// returns the snapshot that replaces it. Otherwise returns empty bytes.
     ///
     /// # Errors
-    /// When this broker has not applied that entry yet. It may be unable to do so until the asking broker is repaired.
+    /// When this broker has not applied that entry yet. This broker may be unable to apply it until the asking broker
+    /// is repaired.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         if self.applied() < Some(index) {
             return Err(refused(format!("it has not applied entry {index} yet")));

@@ -20,7 +20,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::BoxStream;
 
-/// The version of the messages that this release writes.
+/// The format version of the messages that this release sends to other brokers.
 pub const WIRE_VERSION: u32 = 1;
 
 /// The maximum size of a message's body in bytes. A replication message usually takes at most a little more
@@ -64,9 +64,10 @@ pub enum Kind {
     Heartbeat = 15,
     /// A request about queues for the leader of a partition.
     Queue = 16,
-    /// Like `Queue`, but for a worker that waits for messages.
+    /// Like `Queue`, but the leader may delay its answer until messages arrive for a worker.
     Receive = 17,
-    /// Asks for the state that replaces purged entries, to repair a damaged copy that lacks some of them.
+    /// Asks for a snapshot, to repair a damaged copy of a log. It is needed if the receiver has purged the lost
+    /// entries.
     Purged = 18,
 }
 
@@ -81,7 +82,7 @@ pub enum Lane {
     Bulk,
     /// Records and commands that a broker forwards to the leader of a Raft group.
     Forward,
-    /// Workers that wait for messages. They can occupy a connection for minutes.
+    /// Requests of queue workers that wait for messages. Such a request can stay open for minutes.
     Waiting,
 }
 

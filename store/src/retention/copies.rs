@@ -14,8 +14,8 @@ use crate::read::reader;
 /// A batch of copies is closed when it reaches this size in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The minimum time between two copies of the same retained records, in microseconds. It applies only if the records
-/// to be deleted are mostly copies, because copying them again frees no space.
+/// If most of the records to be deleted are copies younger than this many microseconds, retention waits. Copying them
+/// again would free no space.
 const AGAIN_AFTER_US: u64 = 60_000_000;
 
 /// Copies the retained records before the offset `below`. Returns whether retention may delete them now.

@@ -17,8 +17,8 @@ use crate::replication::too_new;
 /// | 4 | `MetaCommand::States`; retained records; producers that may not skip sequence numbers |
 pub const FORMAT_LEVEL: u32 = 4;
 
-/// The first format level with saved states, retained records, and producers that may not skip sequence numbers. The
-/// clients of Kafka and MQTT need these features.
+/// The first format level with three features: saved states of clients, retained records, and producers that must not
+/// skip sequence numbers. The clients of Kafka and MQTT need these features.
 pub const LEVEL_STATES: u32 = 4;
 
 /// The first format level at which partitions have queues.

@@ -52,7 +52,7 @@ pub enum MetaCommand {
     },
     /// Removes a broker from the cluster. The broker's id is never used again.
     Retire {
-        /// The broker's number.
+        /// The broker's id.
         broker: u64,
     },
     /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
@@ -94,7 +94,7 @@ pub enum MetaCommand {
     Topic(TopicChange),
     /// Changes the saved states of clients.
     States(Vec<StateChange>),
-    /// Changes an account or a session.
+    /// Changes an account or a login session.
     Accounts(DirectoryChange),
     /// Records how far consumers have processed records.
     Acknowledge {
@@ -183,11 +183,11 @@ struct Metadata {
 /// The metadata that results from the committed commands.
 pub struct MetadataMachine {
     log: Log,
-    /// The gate that admits clients. It is set by `connect`.
+    /// Checks the credentials of clients, and is told of each change to the accounts. It is set by `connect`.
     gate: OnceLock<Arc<Gate>>,
     state: RwLock<Metadata>,
     changes: watch::Sender<u64>,
-    /// The connections that wait for the change of a saved state.
+    /// This broker's connections that wait to be woken when a client's saved state changes.
     pub listeners: Listeners,
 }
 
@@ -208,12 +208,12 @@ impl MetadataMachine {
 
     fn tell_gate(&self) {
         let Some(gate) = self.gate.get() else { return };
-        // The lock is held until the gate has the accounts, so that older ones cannot replace newer ones.
+        // The lock is held during `set_directory`, so that outdated accounts cannot overwrite newer ones in the gate.
         let state = self.state.read();
         gate.set_directory(Arc::new(state.directory.clone()));
     }
 
-    /// Whether the accounts and sessions show the effect of a change.
+    /// Whether `change` has taken effect on the accounts and login sessions.
     pub fn has_applied(&self, change: &DirectoryChange) -> bool {
         self.state.read().directory.has_applied(change)
     }

@@ -380,7 +380,8 @@ impl Sessions {
         &self.machine
     }
 
-    /// Asks for a checkpoint, so that a change that is hard to repeat has a second copy on this disk.
+    /// Requests a checkpoint, which is a second copy of the metadata on this disk in case the log is damaged. Call this
+    /// after a change that would be hard to repeat.
     pub fn checkpoint_soon(&self) {
         self.checkpoint_due.notify_one();
     }
@@ -411,7 +412,8 @@ impl Sessions {
             .collect();
         match self.write(&MetaCommand::Acknowledge { acknowledged }).await {
             Ok(()) => {
-                // The offsets are stored now, so they are cleared here. Otherwise they would undo a later rewind.
+                // The offsets are stored now, so `writing` is cleared. Otherwise `positions` would still report these
+                // offsets after a user has rewound the consumer.
                 self.gathered.lock().writing.clear();
                 self.durable.send_replace(Durable { count, failed: None });
             }

@@ -22,24 +22,25 @@ pub const STATES_BYTES_MAX: u64 = 56 << 20;
 /// The maximum size of the states of one account, in bytes, so that one account cannot lock out the others.
 const ACCOUNT_BYTES_MAX: u64 = STATES_BYTES_MAX / 4 * 3;
 
-/// This many bytes are reserved for states that end with their connection, and for small existing states that grow. So
-/// clients can still connect and receive messages even if abandoned sessions fill all other space.
+/// This many bytes are reserved for two uses: states that are not kept after their connection ends, and the growth of
+/// existing small states. So clients can still connect and receive messages even if abandoned sessions fill all other
+/// space.
 const RESERVE_BYTES: u64 = STATES_BYTES_MAX / 8;
 
-/// The size in bytes up to which a state counts as small.
+/// An existing state may grow into the reserve (`RESERVE_BYTES`) as long as its size stays within this many bytes.
 const SMALL_BYTES: u64 = 32 << 10;
 
 /// The saved state of a client, or of a group of clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientState {
-    /// The protocol server's own data.
+    /// The data that the Kafka or MQTT server saves for the client. The store does not interpret it.
     pub value: String,
-    /// How long the state is kept after its last change while no connection holds it, in milliseconds.
+    /// If no connection holds the state, it expires this many milliseconds after its last change.
     pub keep_ms: u64,
     /// The connection that uses the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<Holder>,
-    /// The record to store when the holder is gone.
+    /// The client's will: a record that is written to the log after the client's connection is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub will: Option<Will>,
     /// A random number that the protocol server chooses for a new state. It stays the same when the state changes.
@@ -56,12 +57,12 @@ pub struct ClientState {
     pub bytes: u64,
 }
 
-/// A connection to a broker.
+/// Identifies the client connection that currently uses a saved state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     /// The broker's id.
     pub broker: u64,
-    /// A random number for the connection.
+    /// A random number that distinguishes the connection from the broker's other connections.
     pub token: u64,
 }
 
@@ -82,7 +83,7 @@ impl Will {
         Self { record: STANDARD.encode(body.finish().bytes), delay_ms }
     }
 
-    /// Calls `show` with the record.
+    /// Decodes the will's record and passes it to `show`. Returns `None` if the record cannot be decoded.
     pub(crate) fn show<T>(&self, show: impl FnOnce(&Record<'_>) -> T) -> Option<T> {
         let bytes = STANDARD.decode(&self.record).ok()?;
         Some(show(&Records::new(&bytes, 0).next()?.ok()?))
@@ -96,7 +97,8 @@ impl ClientState {
         self.holder.is_none() && now_ms.saturating_sub(self.since_ms) >= self.keep_ms
     }
 
-    /// Returns the will, if no connection holds the state and the delay is over or the state has expired.
+    /// Returns the will if it must be stored now. That is when no connection holds the state, and either the will's
+    /// delay is over or the state has expired.
     #[must_use]
     pub fn due_will(&self, now_ms: u64) -> Option<&Will> {
         let waited_ms = now_ms.saturating_sub(self.since_ms);
@@ -110,7 +112,7 @@ impl ClientState {
 pub struct StateChange {
     /// The name of the state.
     pub key: String,
-    /// The version that is replaced, or 0 if the state must not exist.
+    /// The change takes effect only if the state has this version. 0 means that the state must not exist yet.
     pub replaces: u64,
     /// The new state, or `None` to delete it.
     pub state: Option<Arc<ClientState>>,
@@ -120,7 +122,7 @@ pub struct StateChange {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StateTable {
     states: BTreeMap<String, Arc<ClientState>>,
-    /// The size of the states of each account that has any.
+    /// The total size in bytes of each account's states. Accounts without states have no entry.
     bytes: BTreeMap<String, u64>,
 }
 
@@ -194,7 +196,7 @@ impl StateTable {
     }
 }
 
-/// Returns by how many bytes a state grows, and how many bytes it must leave free.
+/// Returns by how many bytes a state grows, and how many bytes of the quota must remain free after the change.
 fn growth(old: Option<&ClientState>, new: &ClientState) -> (u64, u64) {
     let more = new.bytes.saturating_sub(old.map_or(0, |old| old.bytes));
     let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_BYTES;
@@ -211,7 +213,7 @@ impl Listeners {
         self.0.lock().entry(key.clone()).or_default().subscribe()
     }
 
-    /// Drops a receiver.
+    /// Drops a receiver from `listen`, and removes the entry for `key` if that was its last receiver.
     pub fn leave(&self, key: &str, receiver: watch::Receiver<()>) {
         drop(receiver);
         let mut all = self.0.lock();

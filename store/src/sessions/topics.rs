@@ -1,7 +1,8 @@
 //! The topics that users have created or deleted. This registry is a part of the metadata.
 //!
-//! A topic is only a name in its records, and the log cannot erase single records. So the registry holds two kinds of
-//! notes: that a topic exists even without records, and that a topic's records up to an offset count as deleted.
+//! A topic exists only as a name that its records carry, and the log cannot erase single records. So the registry holds
+//! two kinds of notes: that a topic exists even without records, and that a topic's records up to an offset count as
+//! deleted.
 //!
 //! Invariants: the registry holds at most [`NOTES_MAX`] notes. Applying a change twice has the same effect as applying
 //! it once.
@@ -11,8 +12,8 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of the registry, which is in every checkpoint. A created topic takes one note. A deleted one takes
-/// a note for each partition in which it had records.
+/// The maximum number of notes (entries) in the registry. The limit is needed because every checkpoint holds the
+/// registry. A created topic takes one note. A deleted one takes a note for each partition in which it had records.
 pub const NOTES_MAX: usize = 10_000;
 
 /// The deleted records of a topic in one partition.
@@ -87,7 +88,7 @@ impl TopicRegistry {
         Offset(self.deleted(topic, partition).map_or(0, |deleted| deleted.end))
     }
 
-    /// Whether the registry shows the effect of a change.
+    /// Whether `change` has taken effect. It may not have, if the registry was full or another change came after it.
     pub fn has_applied(&self, change: &TopicChange) -> bool {
         let is_noted = |deleted: &Deleted| {
             self.deleted_before(&change.name, PartitionId(deleted.partition)).0 >= deleted.end

@@ -28,7 +28,7 @@ pub(super) fn write_secret(dir: &Path) -> io::Result<()> {
     writeln!(options.open(dir.join("cluster.secret"))?, "{SECRET}")
 }
 
-/// Logs a new connection in, if there is a key.
+/// Logs a new connection in with `key`. Does nothing if `key` is `None`.
 pub(super) fn log_in(wire: &mut Wire, key: Option<&str>) -> anyhow::Result<()> {
     let Some(key) = key else { return Ok(()) };
     wire.ask(format!("AUTH|{key}\n").as_bytes(), |bytes| {

@@ -20,8 +20,8 @@ use crate::peers::{Found, Publisher, QUEUE, Queue, Taken, Worker};
 const WAIT_MS: u64 = 20_000;
 
 impl Queue for Aklight {
-    /// Waits until the cluster accepts messages for queues, which it does only after every broker has reported in. The
-    /// measured queue is created later, by its first message.
+    /// Waits until the cluster accepts messages for queues. That happens only after every broker has announced itself.
+    /// The measured queue is created later, by its first message.
     fn create(&self, server: SocketAddr) -> anyhow::Result<()> {
         let (mut wire, mut answer) = (self.connect(server)?, String::new());
         for _ in 0..ASKS_MAX {

@@ -49,7 +49,7 @@ impl Queue for Nats {
 
 #[derive(Default)]
 struct Puller {
-    // The acknowledgements of the messages that are received and not finished, as complete commands.
+    // The encoded acknowledgement commands for the messages received so far. `finish` sends them.
     acks: Vec<u8>,
     // The number of messages and confirmations that have not arrived yet.
     due: u64,

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, bail, ensure};
 
-/// The class and the number of a method.
+/// Identifies an AMQP method (a command) by its class id and its method id.
 pub type Method = (u8, u8);
 
 pub const START: Method = (10, 10);
@@ -44,7 +44,8 @@ pub enum Frame<'a> {
     Body(&'a [u8]),
 }
 
-/// Returns the method that confirms `request`. For all requests of the bench, its number is the request's number + 1.
+/// Returns the method with which the server confirms `request`. For every request that the bench sends, the
+/// confirmation has the next method id.
 pub const fn ok(request: Method) -> Method {
     (request.0, request.1 + 1)
 }
@@ -97,7 +98,7 @@ pub fn header(out: &mut Vec<u8>, payload_bytes: usize) {
     put_frame(out, HEADER, 1, |out| {
         out.extend_from_slice(&[0, PUBLISH.0, 0, 0]);
         out.extend_from_slice(&(payload_bytes as u64).to_be_bytes());
-        // The flags name one property, the delivery mode. Mode 2 is persistent.
+        // The property flags (0x1000) say that only the delivery mode follows. Mode 2 means persistent.
         out.extend_from_slice(&[0x10, 0, 2]);
     });
 }

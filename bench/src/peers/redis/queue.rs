@@ -49,7 +49,7 @@ struct GroupReader {
     // The ids of the messages that are received but not finished, encoded as command arguments. `held` counts them.
     ids: Vec<u8>,
     held: usize,
-    // The number of messages that each unanswered `XACK` or `XDEL` must report.
+    // For each unanswered `XACK` or `XDEL`, the message count that is expected in the reply.
     counts: VecDeque<usize>,
 }
 

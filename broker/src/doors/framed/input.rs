@@ -1,7 +1,7 @@
 //! Splits the bytes of a connection into frames.
 //!
-//! The buffer is small while the client sends little. A large frame needs a share of the door's memory budget, and
-//! must arrive within a time limit, so that a slow client cannot keep that share.
+//! The buffer is small while the client sends little. A large frame reserves memory from a budget that all connections
+//! of the protocol share. It must arrive within a time limit, so that a slow client cannot keep that memory.
 
 use std::io;
 use std::sync::Arc;
@@ -96,8 +96,8 @@ impl Input {
         Some(Frame { bytes, _share: share })
     }
 
-    /// Reads until the client closes the connection. If a socket is closed with unread input, the kernel may drop the
-    /// last bytes for the client.
+    /// Reads and discards input until the client closes the connection. If the broker closed a socket with unread
+    /// input, the kernel might drop output that the client has not received yet.
     ///
     /// # Errors
     /// When the connection breaks.

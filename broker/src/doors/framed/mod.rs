@@ -28,7 +28,8 @@ pub use port::Port;
 /// How long a client may take to log in.
 pub(super) const LOGIN_WAIT: Duration = Duration::from_secs(10);
 
-/// The maximum size of a frame from a client that has not logged in, in bytes. It leaves room for an MQTT will.
+/// The maximum size of a frame from a client that has not logged in, in bytes. It leaves room for the last-will message
+/// in an MQTT CONNECT packet.
 pub(super) const LOGIN_BYTES_MAX: usize = 32 << 10;
 
 /// The memory that all connections of a door may use for large frames, in bytes.
@@ -42,7 +43,7 @@ pub struct Link {
     pub writing: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     /// The slot that the connection holds under the connection limit.
     pub place: Arc<Place>,
-    /// The connection's place in the lobby of a closed broker, which it holds until it has logged in.
+    /// The slot that the connection holds under the limit on pending logins. `None` if the broker requires no login.
     pub in_lobby: Option<Place>,
 }
 
@@ -85,8 +86,8 @@ impl Common {
         Ok((self.store.access(caller), counted))
     }
 
-    /// Locks the saved state with this key against the other connections of this door. Without the lock, all but one of
-    /// several concurrent changes would fail and need a retry.
+    /// Locks the client state that is saved under `key`, so that connections change it one at a time. Without the lock,
+    /// all but one of several concurrent changes would fail and need a retry.
     pub(super) async fn turn(&self, key: &str) -> MutexGuard<'_, ()> {
         self.turns[FixedState::default().hash_one(key) as usize % self.turns.len()].lock().await
     }

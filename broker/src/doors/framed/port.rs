@@ -1,9 +1,10 @@
 //! Accepts connections in plain text or with TLS, up to a maximum number.
 //!
 //! At the maximum, a new connection replaces one that has not logged in within a second ([`Places`]). A client that has
-//! logged in is kept even if idle. Neither protocol can tell a client why it is refused before its first request.
+//! logged in is kept even if idle. A refused connection is simply closed, because Kafka and MQTT cannot send an error
+//! before the client's first request.
 //!
-//! On a closed broker, a connection also needs a place in the lobby ([`Places::lobby`]) until it has logged in.
+//! If the broker requires a login, it also limits the connections that have not logged in yet ([`Places::lobby`]).
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,8 +27,8 @@ use crate::tls::Acceptor;
 /// How long a connection that has not logged in is safe from being replaced when the connection limit is reached.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// How long a connection may take to log in when the lobby is full. Kafka with TLS needs five round trips, and MQTT
-/// devices may be on a mobile network.
+/// How long a connection may take to log in when the limit on pending logins is reached. Kafka with TLS needs five
+/// round trips, and MQTT devices may be on a mobile network.
 const LOBBY_TIME: Duration = Duration::from_secs(5);
 
 /// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
@@ -46,7 +47,7 @@ const UNSENT_BYTES_MAX: u32 = 32 << 10;
 /// The minimum time between two warnings about clients. A client may repeat its mistake many times a second.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// The sockets on which a door listens.
+/// The listening sockets and connection settings of one protocol, Kafka or MQTT.
 pub struct Port {
     /// The listeners. If the list is empty, the protocol is disabled.
     pub listeners: Vec<TcpListener>,
@@ -54,7 +55,7 @@ pub struct Port {
     pub acceptor: Acceptor,
     /// The maximum number of connections.
     pub connections_max: usize,
-    /// The clock.
+    /// The clock that measures how long connections have been waiting to log in.
     pub clock: SharedClock,
 }
 

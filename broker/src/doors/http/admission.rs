@@ -39,7 +39,7 @@ const DISCARD_WAIT: Duration = Duration::from_secs(1);
 pub enum Needs {
     /// Nothing. The route reveals no data, and even pages of other sites may request it.
     Nothing,
-    /// A password, a link or a key that the handler checks itself.
+    /// A password, a login link or a key. The route's handler checks this credential itself.
     Login,
     /// Any valid credential.
     Account,
@@ -51,7 +51,7 @@ pub enum Needs {
     Right(Permission, &'static str),
 }
 
-/// The checks in front of one route.
+/// The checks that a request must pass before it reaches the handler of one route.
 #[derive(Clone)]
 pub(super) struct Entrance {
     pub(super) shared: Shared,
@@ -83,7 +83,7 @@ pub(super) async fn enter(
         }
     };
     lease.release_body();
-    // These answers depend on the caller, and some contain secrets.
+    // Answers must not be cached, because they depend on the caller, and some contain secrets.
     let headers = answer.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -120,8 +120,8 @@ impl Entrance {
         lease.admit(&caller, &self.shared.known)?;
         caller.request(turns.read_body(self.turn, lease, content).await?.len() as u64)?;
         if head.method == Method::GET {
-            // The body of a GET is dropped and its slot is released. No handler reads that body, and the request may
-            // wait for minutes.
+            // The body of a GET is dropped, so that it stops counting towards the limit on buffered bodies. No handler
+            // reads that body, and the request may wait for minutes.
             *content = Body::empty();
             lease.release_body();
         }

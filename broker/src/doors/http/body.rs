@@ -35,7 +35,7 @@ pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
     read_up_to(body, MESSAGES_BYTES_MAX).await
 }
 
-/// Like [`read`], with another limit.
+/// Like [`read`], but accepts a body of up to `bytes_max` bytes.
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let refusal =
         || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
@@ -44,7 +44,7 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
     if declared > bytes_max {
         return Err(refusal());
     }
-    // Each piece is copied at once. A piece of one byte would otherwise keep a whole read buffer of hyper allocated.
+    // Each piece is copied and dropped at once. Keeping even a one-byte piece would keep hyper's whole read buffer.
     let (mut pieces, mut bytes) =
         (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared));
     while let Some(piece) = pieces.next().await {
@@ -56,7 +56,7 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
     Ok(bytes)
 }
 
-/// Reads the body of a refused request without keeping it. The caller limits the time.
+/// Reads the body of a refused request without keeping it. The caller must apply a timeout.
 pub(super) async fn discard(body: Body) {
     let (mut pieces, mut bytes) = (body.into_data_stream(), 0);
     while bytes <= 2 * MESSAGES_BYTES_MAX

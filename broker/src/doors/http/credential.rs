@@ -1,4 +1,4 @@
-//! Finds the credential in a request, and writes the cookie of a session. The gate decides whether it is valid.
+//! Finds the credential in a request, and writes the cookie of a session. The gate validates the credential.
 //!
 //! | a client sends | which holds |
 //! |---|---|
@@ -67,8 +67,9 @@ pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signa
     Signature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
 }
 
-/// Returns the token in this cluster's cookie. A starting broker does not know the cookie's name yet. It tells the
-/// browser to try again, because status 401 would make the page ask for a login.
+/// Returns the token in this cluster's cookie. A starting broker does not know the cookie's name yet. If a request has
+/// any AKLight cookie, such a broker tells the browser to try again, because status 401 would make the page ask for a
+/// login.
 pub(super) fn session<'a>(
     headers: &'a HeaderMap,
     store: Option<&Arc<Store>>,

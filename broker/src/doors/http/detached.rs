@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes};
 use futures_util::StreamExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The extension that marks an answer whose body has no known length, and which ends its connection.
+/// Marks a response that is sent without hyper. Its body has no known length, and the connection is closed afterwards.
 #[derive(Clone, Copy)]
 pub(super) struct Detached;
 

@@ -1,8 +1,8 @@
 //! `GET /docs`: shows `/openapi.json` in a browser, with Swagger UI.
 //!
 //! The script and the styles of Swagger UI are part of the binary, so the page needs no other host. They come from the
-//! crate `utoipa-swagger-ui`, and LICENSE has their notice. The HTML and the script that starts them are our own,
-//! because they must work below the path of a proxy.
+//! crate `utoipa-swagger-ui`, and LICENSE has their notice. The HTML page and its startup script are our own, because
+//! they must also work under the path prefix of a reverse proxy.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -30,9 +30,9 @@ pub(super) struct Row {
     /// The name of the metric. The name of a counter ends in `_total`.
     pub(super) name: &'static str,
     pub(super) help: &'static str,
-    /// The scheme to which the name belongs, or `None` for both.
+    /// The naming scheme (OpenTelemetry or cAdvisor) that has this metric, or `None` if both have it.
     pub(super) scheme: Option<MetricNames>,
-    /// The last level of the topic, or [`INFO`].
+    /// Selects the topic that supplies the value: the last level of a metrics topic, such as `cpu`, or [`INFO`].
     pub(super) source: &'static str,
     /// A label that distinguishes rows of the same name.
     pub(super) label: Option<(&'static str, &'static str)>,
@@ -46,7 +46,7 @@ pub(super) enum Reading {
     Computed(fn(&Seen<'_>) -> Option<f64>),
 }
 
-/// A record of a container.
+/// A record about a container, from which a metric's value is computed.
 pub(super) struct Seen<'a> {
     pub(super) payload: &'a [u8],
     /// When the broker received it, in Unix microseconds.
@@ -55,7 +55,7 @@ pub(super) struct Seen<'a> {
     pub(super) info: &'a Value,
 }
 
-/// All rows.
+/// The definitions of all container metrics, in both naming schemes.
 pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
     let of_metrics = Metric::OF_CONTAINERS.map(Metric::about).into_iter().filter_map(|about| {
         let (name, help) = about.family?;
@@ -185,7 +185,7 @@ impl Row {
     }
 }
 
-/// The levels of a container's topics that name its producer and the container itself.
+/// Identifies a container by two levels of its topics: the producer's name and the container's name.
 pub(super) type Name = (String, String);
 
 /// Returns the container that a topic belongs to, and the topic's [`Row::source`].
@@ -195,7 +195,7 @@ pub(super) fn container_of(topic: &str) -> Option<(Name, &str)> {
     Some((name, levels.next().unwrap_or(INFO)))
 }
 
-/// Returns the labels of a container in a scheme. Some may be empty.
+/// Returns the Prometheus labels of a container in the given naming scheme. Some values may be empty.
 pub(super) fn labels(
     scheme: MetricNames,
     (producer, name): &Name,
@@ -224,7 +224,7 @@ pub(super) fn labels(
 /// Parses a payload, and adds an estimate of its memory to `bytes`. Returns null if it is not JSON, or would take over
 /// 1 MiB. Parsed JSON can take a hundred times the size of its text.
 pub(super) fn parse(payload: &[u8], bytes: &mut usize) -> Value {
-    // An object reserves room for eleven fields, and an array for four items.
+    // These costs in bytes assume that a parsed object reserves room for eleven fields, and an array for four items.
     let cost = |byte: &u8| match byte {
         b'{' => 640,
         b'[' | b',' => 128,

@@ -18,7 +18,7 @@
 //!   `curl -d`. Browsers send the `Origin` with such a request too, so a page of another site is still refused.
 //!
 //! One GET has an effect: it takes messages from a queue. For an `<img>` with a plain `http` address, a browser sends
-//! neither of the two headers. So a browser must prove that such a request is intended ([`judge_taking`]).
+//! neither `Sec-Fetch-Site` nor `Origin`. So a browser must prove that such a request is intended ([`judge_taking`]).
 //!
 //! Programs other than browsers send neither `Sec-Fetch-Site` nor `Origin`. The files of the broker's own web page are
 //! exempt from the checks, because they contain no data. So the page loads even if its requests for data are refused,
@@ -75,8 +75,8 @@ impl Guard {
             // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So two other kinds of origin are
             // accepted. The first is `--public-url`, or a name listed in `--http-hosts`. The second is a name that no
             // attacker can own (`knows`); it is accepted only if `Sec-Fetch-Site` confirms that the request is not from
-            // another site.
-            // A request with a cookie is refused from another port of a listed name, where another program runs.
+            // another site. Exception: with a cookie, a listed name does not count on another port, where another
+            // program may run.
             let is_other_port = headers.contains_key(header::COOKIE)
                 && name_of(host) != host
                 && name_of(host).eq_ignore_ascii_case(name);
@@ -122,8 +122,9 @@ impl Guard {
 
 /// Checks a request to a route that accepts any type of content. [`Guard::judge`] must have accepted the request.
 ///
-/// That check accepts every port of a name in `--http-hosts`, because a proxy may hide the port. So a page that may
-/// not be the broker's own must send JSON. A page of another program cannot send JSON without a preflight request.
+/// `judge` accepts every port of a name in `--http-hosts`, because a proxy may hide the port. The request may thus come
+/// from another program's page on the same host. In case of doubt, this function requires JSON, which such a page
+/// cannot send without a preflight request.
 pub(super) fn judge_form(headers: &HeaderMap) -> Result<(), Problem> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let from = text("origin").and_then(|origin| Some(origin.split_once("://")?.1));
@@ -141,7 +142,8 @@ pub(super) fn judge_form(headers: &HeaderMap) -> Result<(), Problem> {
 /// Checks that a GET which takes messages is intended. [`Guard::judge`] must have accepted the request.
 ///
 /// Every browser's `User-Agent` begins with `Mozilla/`. A page of another site cannot change it, or add one of the
-/// headers below, without a preflight request. A typed address is refused too, because browsers load it in advance.
+/// headers below, without a preflight request. A URL typed into the address bar is refused too, because browsers may
+/// prefetch it.
 pub(super) fn judge_taking(headers: &HeaderMap) -> Result<(), &'static str> {
     let text = |name| headers.get(name).map_or(&[][..], |value| value.as_bytes());
     let is_browser = text("user-agent").starts_with(b"Mozilla/")

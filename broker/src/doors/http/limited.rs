@@ -53,23 +53,26 @@ pub const MESSAGING_MAX: usize = 16_384;
 /// The number of messaging connections that are allowed even if the system's limit on open files is low.
 const MESSAGING_MIN: usize = 32;
 
-/// The number of open files that HTTP needs. Messaging clients can use up to [`MESSAGING_MAX`] more files.
+/// The number of file descriptors that the HTTP server needs. Messaging clients can use up to [`MESSAGING_MAX`] more
+/// files.
 pub const CONNECTIONS_MAX: usize = STRANGERS_MAX + KNOWN_MAX + STREAMS_MAX + MESSAGING_MIN;
 
-/// A body up to this length is read without waiting for a slot. This is enough for ten messages of the usual size.
+/// A request body of up to this many bytes is read without waiting for a slot (see `LONG_BODIES_MAX`). This is enough
+/// for ten messages of the usual size.
 pub(super) const SHORT_BODY_BYTES: u64 = 8 << 10;
 
-/// The maximum number of longer bodies in memory.
+/// The maximum number of request bodies in memory that are longer than `SHORT_BODY_BYTES`. Each takes a slot.
 const LONG_BODIES_MAX: usize = 96;
 
-/// The same limit for connections that have not shown a valid credential yet. The body of a signed request must be
-/// read before its signature can be checked, so strangers can fill these: at most 25 MiB.
+/// The maximum number of long bodies from connections that have not shown a valid credential yet. The body of a signed
+/// request must be read before its signature can be checked. So anybody can fill these slots, with at most 25 MiB.
 const UNPROVEN_BODIES_MAX: usize = 8;
 
 /// The time that a client gets to send a long body before its slot may be given to another client.
 const LONG_BODY_MIN: Duration = Duration::from_secs(5);
 
-/// The same time for the few unproven bodies. It is longer, so that clients on a slow link do not replace each other.
+/// Replaces `LONG_BODY_MIN` for connections that have not shown a valid credential yet. They share only a few slots, so
+/// the time is longer. Otherwise clients on a slow link would keep evicting each other.
 const UNPROVEN_BODY_MIN: Duration = Duration::from_secs(60);
 
 /// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
@@ -103,7 +106,8 @@ struct Held {
     /// use one connection for several accounts.
     counted: Mutex<Option<(String, CountedConnection)>>,
     is_stream: AtomicBool,
-    /// Whether a request for messages has begun, and no byte of its answer was written yet.
+    /// Whether the broker is working on a request that sends or receives messages, and has not begun to write the
+    /// answer. Meanwhile, the time limit of the connection does not apply.
     is_answer_due: AtomicBool,
 }
 
@@ -171,9 +175,10 @@ impl Lease {
 /// A kind of request that may take long.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Turn {
-    /// Requests for records. The web page sends several of them at once.
+    /// Requests that read records or manage topics and queues. The web page sends several of them at once.
     Questions,
-    /// Changes of the cluster. Some of them may be waiting for a broker that does not reply.
+    /// Requests that change the cluster, for example by adding a broker. Some of them may be waiting for a broker that
+    /// does not reply.
     Orders,
     Scrapes,
     /// Requests of known callers about accounts and sessions.

@@ -106,7 +106,7 @@ pub(crate) struct Common {
     events: Arc<Events>,
     api: Api,
     streams: Streams,
-    /// The answers that workers have not read yet, over REST and SQS.
+    /// Limits the memory of the answers that queue workers have not read yet. REST and SQS share this limit.
     unread: Arc<Unread>,
     metrics: Metrics,
     ingest: Ingest,
@@ -141,7 +141,8 @@ impl FromRequestParts<Shared> for Visitor {
     type Rejection = Problem;
 
     async fn from_request_parts(request: &mut Parts, shared: &Shared) -> Result<Self, Problem> {
-        // Only `admission` adds a caller. So a route that needs no credential cannot reach the store.
+        // Only the middleware `admission` puts a `Caller` into the request. Routes that need no credential skip it, so
+        // they cannot reach the store.
         let caller = request.extensions.get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| Problem::forbidden("this route has no caller"))?;
         Ok(Self(shared.store()?.access(caller)))
@@ -152,7 +153,7 @@ impl FromRequestParts<Shared> for Visitor {
 #[derive(Clone)]
 pub struct HttpDoor {
     router: Router,
-    /// The routes for plain text, if the broker requires TLS.
+    /// The routes for unencrypted connections if the broker requires TLS. They serve only the health checks.
     plain: Option<Router>,
     shared: Shared,
     stopping: CancellationToken,

@@ -23,7 +23,8 @@ use utoipa::ToSchema;
 /// The content type of an error.
 pub(super) const KIND: &str = "application/problem+json";
 
-/// The maximum length of an error text of axum, in bytes. Such a text is one sentence, which may quote the request.
+/// The maximum length, in bytes, of an error text that axum itself produces. Such a text is one sentence, which may
+/// quote the request.
 const FOREIGN_BYTES_MAX: usize = 16 << 10;
 
 /// An error, as in RFC 9457.
@@ -138,8 +139,8 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Turns a refusal by axum itself into a [`Problem`], and returns any other reply as it is. axum refuses unknown paths
-/// and methods with an empty body, and parameters that it cannot extract with plain text.
+/// Turns a refusal by axum itself into a [`Problem`], and returns any other reply as it is. axum's own refusals are not
+/// JSON. Their body is empty for an unknown path or method, and plain text for an invalid parameter.
 pub(super) async fn standardize(answer: Response) -> Response {
     let kind = answer.headers().get(header::CONTENT_TYPE);
     let is_plain = || kind.is_none_or(|kind| kind.as_bytes().starts_with(b"text/plain"));

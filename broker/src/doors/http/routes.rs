@@ -35,7 +35,7 @@ pub struct Route {
     pub needs: Needs,
     turn: Option<Turn>,
     handler: MethodRouter<Shared>,
-    /// Builds a document that describes only the handler.
+    /// Builds an OpenAPI document that describes only this route's handler.
     describe: fn() -> utoipa::openapi::OpenApi,
 }
 
@@ -91,7 +91,7 @@ fn of_messages() -> Vec<Route> {
     use Turn::{Messages, Questions};
     let (reader, writer, worker) = (SomeRight(Read), SomeRight(Write), SomeRight(Work));
     let (user, viewer) = (SomeRightOf(&[Write, Work]), SomeRightOf(&[Read, Write, Work]));
-    // A worker may publish its state below `workers/`.
+    // The right `work` is enough for the publishing route, because a worker may publish its state below `workers/`.
     let publisher = user;
     vec![
         get!("/messages/topics", reader, topics::list).among(Questions),

@@ -17,13 +17,14 @@ use super::wire::Reader;
 /// The header of a record whose key is empty, but not null.
 pub const EMPTY_KEY: &str = "aklight.empty-key";
 
-/// The header that stands for a header with a null value. Its value is the name of that header.
+/// A Kafka header with a null value is stored as a header with this name. The stored value is the original name.
 pub const NULL_HEADER: &str = "aklight.null";
 
 /// The header that names the topic of a record that is read through a pattern.
 pub const TOPIC_HEADER: &str = "aklight.topic";
 
-/// The size of a batch before its records, and the positions of some fields there, in bytes.
+/// The size of a batch's header, the position of its magic number, and the position of the first byte that its checksum
+/// covers.
 const HEAD_BYTES: usize = 61;
 const MAGIC_AT: usize = 16;
 const CHECKED_FROM: usize = 21;
@@ -168,11 +169,11 @@ fn entry(mut r: Reader<'_>) -> Option<Result<Entry<'_>, Refusal>> {
     Some(Ok(Entry { key: key.unwrap_or_default(), payload: payload.unwrap_or_default(), extras }))
 }
 
-/// Appends records to a buffer as batches. All records of a batch have one timestamp, because it is the broker's time.
-/// So a new batch begins with each millisecond.
+/// Appends records to a buffer as batches. The timestamps are the broker's (`LogAppendTime`), and Kafka has only one of
+/// those for a whole batch. So a new batch begins whenever the millisecond changes.
 #[derive(Debug, Default)]
 pub struct Batches {
-    /// The producer to name in the batches. Only a client sets it.
+    /// The idempotent producer to write into each batch's header. Only code that acts as a Kafka client sets it.
     pub producer: Option<Producer>,
     open: Option<Open>,
     record: Vec<u8>,

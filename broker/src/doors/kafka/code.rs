@@ -65,7 +65,8 @@ impl Refusal {
     }
 }
 
-/// Translates the error of a request about topics. Clients try again after the codes 6, 7 and 56.
+/// Translates the error of a request about topics. Clients try again after `NOT_LEADER_OR_FOLLOWER`,
+/// `REQUEST_TIMED_OUT` and `KAFKA_STORAGE_ERROR`.
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Self {
         let code = match &error {

@@ -28,8 +28,8 @@ use crate::doors::framed::{Frame, Input, LOGIN_WAIT, Link, Output};
 /// The maximum length of a request in bytes. Clients send at most 1 MiB unless they are told otherwise.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum number of requests that wait for their response, and the memory that they may take, in bytes. One larger
-/// request may wait alone.
+/// The maximum number of requests that wait for their response, and the memory that they may take, in bytes. A request
+/// above the memory limit is accepted when no other request is waiting.
 const WORK_MAX: usize = 256;
 const WORK_BYTES_MAX: usize = 2 << 20;
 
@@ -43,7 +43,7 @@ enum Work {
     /// A Produce request whose records are being stored, the beginning of its response, and whether the client expects
     /// a response.
     Produced(Produced, Out, bool),
-    /// Any other request, with its share of the door's memory if it is large.
+    /// Any other request. If it is large, the permit counts it against the memory limit of all Kafka connections.
     Other(Bytes, Option<OwnedSemaphorePermit>),
 }
 
@@ -114,7 +114,7 @@ async fn read(
         let (items, mut sent) = (request.items(), frame.bytes.len());
         if let Request::Produce { is_transactional, acks, topics } = request {
             let bytes = items * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>();
-            // A large frame holds memory that other producers need, so it may not wait long behind other requests.
+            // A large frame holds memory that other producers need. So its wait for room in the queue has a time limit.
             let patience =
                 if sent > LARGE_BYTES { client.door.common.stalled_max } else { Duration::MAX };
             let (room, share) = timeout(patience, room_in(&queue, &memory, bytes)).await??;

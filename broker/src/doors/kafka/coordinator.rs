@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use super::group::Group;
 use crate::doors::framed::millis;
 
-/// The memory that the members of all groups may take, in bytes. Those of one account may take three quarters of it.
+/// The memory that the members of all groups may take, in bytes. The members of a single account may take at most three
+/// quarters of it.
 const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct Coordinator {
@@ -26,7 +27,8 @@ pub(super) struct Coordinator {
 struct Term {
     /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
     number: u64,
-    /// When this broker became the coordinator. It counts as the last heartbeat of the members of saved groups.
+    /// When this broker became the coordinator. When a saved group is loaded, this time counts as the last heartbeat of
+    /// its members.
     since_ms: u64,
     groups: HashMap<String, Group>,
 }
@@ -41,8 +43,8 @@ impl Coordinator {
         self.term.lock().take();
     }
 
-    /// Calls `act` with a group and the time. `load` returns the saved group, and is called if it is not in memory.
-    /// `number` is the Raft term of the metadata.
+    /// Calls `act` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
+    /// state. `number` is the Raft term of the metadata.
     pub(super) fn with<T>(
         &self,
         (number, id): (u64, &str),

@@ -22,7 +22,8 @@ const OTHERS_BYTES: usize = 128 << 20;
 /// A request or a response counts as large above this size, in bytes.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
 
-/// The number of Produce requests that may be decompressed at once. A small one can take 48 MiB until it is stored.
+/// The number of Produce requests that may be decompressed at once. Even a small request can expand to 48 MiB of memory
+/// until its records are stored.
 const UNPACKING_MAX: usize = 8;
 
 /// The state that all Kafka connections share.
@@ -32,7 +33,7 @@ pub struct KafkaDoor {
     pub(super) answers: Arc<Semaphore>,
     others: Arc<Semaphore>,
     pub(super) unpacking: Semaphore,
-    /// The address that clients are told for each listener of this broker.
+    /// For each listener of this broker, the `host:port` that clients are told to connect to.
     advertised: Vec<String>,
 }
 

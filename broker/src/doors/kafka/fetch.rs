@@ -21,7 +21,7 @@ use super::names::pattern_of;
 use super::request::{Fetch, Topics};
 use super::wire::Out;
 
-/// The size of the records in a response, in bytes. One record more may be added.
+/// The maximum size of the records in a response, in bytes. The last record may exceed it.
 const BYTES_MAX: usize = 4 << 20;
 
 /// The limit that replaces `BYTES_MAX` while other connections use all the memory for large responses.
@@ -30,12 +30,12 @@ const BYTES_MIN: usize = 64 << 10;
 /// The maximum number of (pattern, partition) pairs for which a connection remembers how far it has searched.
 const SEARCHED_MAX: usize = 4096;
 
-/// The two parts of the pause before a response is built again. The first applies once for each partition of the
-/// request. The second is added if the response had some records, but too few.
+/// A Fetch that has found too little data pauses before it builds its response again. The pause is `PAUSE_A_PARTITION`
+/// for each requested partition, plus `PAUSE_FOR_MORE` if some records were found.
 const PAUSE_A_PARTITION: Duration = Duration::from_micros(10);
 const PAUSE_FOR_MORE: Duration = Duration::from_millis(20);
 
-/// The times that stand for the two ends of a topic in ListOffsets.
+/// The special timestamps with which ListOffsets asks for the end or the start of a topic.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 
@@ -64,7 +64,8 @@ fn find(partitions: &[PartitionView], index: i32) -> Result<PartitionView, Refus
 }
 
 impl Fetching {
-    /// Answers a fetch. Returns the share of the door's memory that the response takes until it is written.
+    /// Answers a fetch. For a large response, returns a permit for its memory. The caller holds the permit until the
+    /// response is written.
     pub(super) async fn fetch(
         &mut self,
         client: &Client,
@@ -151,7 +152,8 @@ impl Fetching {
         out.bytes[at..records_at].copy_from_slice(&head.bytes[4..]);
     }
 
-    /// Appends about `room` bytes of records from an offset on. Returns the start offset and the high watermark.
+    /// Appends about `room` bytes of records, starting at `offset`. Returns the log start offset and the high watermark
+    /// to report to the client.
     async fn read(
         &mut self,
         round: &mut Round<'_>,

@@ -20,7 +20,8 @@ const HOLD: Duration = Duration::from_secs(60);
 /// The id of a producer in the store, and a partition.
 type Key = (String, PartitionId);
 
-/// The lowest sequence number that a connection has seen of each unknown producer, and when it has seen it.
+/// For each producer that a partition does not know: the lowest sequence number that has arrived on this connection,
+/// and when it arrived.
 #[derive(Default)]
 pub(super) struct Firsts(HashMap<Key, (i32, Instant)>);
 

@@ -103,11 +103,11 @@ pub(super) enum Phase {
     },
 }
 
-/// A group. It is saved only when it is stable.
+/// A consumer group. It is saved in the cluster's metadata only while its phase is `Stable`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Group {
     pub(super) generation: i32,
-    /// The last generation that has got assignments.
+    /// The last generation for which the group's leader has sent the assignments.
     assigned: i32,
     pub(super) protocol_type: String,
     pub(super) protocol: String,
@@ -191,8 +191,9 @@ impl Group {
         if who.generation == self.generation { Ok(nth) } else { Err(ILLEGAL_GENERATION) }
     }
 
-    /// Lets a member into the next generation. `who` has no member id if it is new. A new member replaces one with the
-    /// same instance id. If it reads the same topics, it takes over the assignment, and the group stays stable.
+    /// Adds a member to the next generation. For a new member, `who.member` is empty. A new member replaces an old one
+    /// with the same instance id. If both read the same topics, the new member takes over the assignment, and the group
+    /// does not rebalance.
     pub(super) fn join(
         &mut self,
         who: Who<'_>,

@@ -1,4 +1,5 @@
-//! The requests about the members of groups. A group's id is a consumer id, and the client needs the right to use it.
+//! The requests about the members of groups. For access control, a group's id counts as an AKLight consumer id, so the
+//! client needs the right to use that id.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::topics::OPERATIONS_OMITTED;
 use super::wire::{List, Out};
 use crate::doors::framed::millis;
 
-/// The kinds of saved states: a group's members, and its committed offsets.
+/// The names under which a group's members and its committed offsets are saved in the cluster's metadata.
 const MEMBERS: &str = "kafka-members";
 pub(super) const OFFSETS: &str = "kafka-offsets";
 
@@ -38,7 +39,7 @@ const MEMBER_BYTES_MAX: usize = 1 << 20;
 const TICK: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Returns the handle of one of a group's saved states.
+    /// Returns a handle to read and replace a group's saved state. `kind` is `MEMBERS` or `OFFSETS`.
     pub(super) fn saved(&self, kind: &str, group: &str) -> Result<Saved, Code> {
         if !(1..=ID_BYTES_MAX).contains(&group.len()) {
             return Err(INVALID_GROUP_ID);
@@ -91,8 +92,8 @@ impl Client {
         }
     }
 
-    /// Saves a group if it is stable, or deletes it if it has no members. After a failure, the members have to join
-    /// again at the next coordinator.
+    /// Saves a group if it is stable, or deletes it if it has no members. If saving fails, the members have to join
+    /// again when another broker becomes the coordinator.
     async fn save_members(&self, id: &str, saved: &Saved) {
         let _turn = self.door.common.turn(saved.key()).await;
         let value = self.with_group(id, |group, _| {
@@ -252,7 +253,8 @@ pub(super) async fn sync(
         )?;
         let sync = |group: &mut Group, now_ms| group.sync(who, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(who.group, sync).await?;
-        // The group is saved for a static member too, because it gets a new id after a restart without a rebalance.
+        // The group is saved when its leader sends the assignments. It is also saved for a static member (one with an
+        // instance id), because a restart changes that member's id without a rebalance.
         if assignments.len() > 0 || who.instance.is_some() {
             client.save_members(who.group, &saved).await;
         }

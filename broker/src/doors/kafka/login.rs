@@ -1,6 +1,7 @@
 //! The beginning of a connection: ApiVersions, and the login with SASL/PLAIN (RFC 4616).
 //!
-//! A client of an open broker may log in too. Any other request ends this phase, and a closed broker refuses it.
+//! A client of an open broker may log in too. Any other request ends this phase. A closed broker refuses such a
+//! request, because the client has not logged in.
 
 use std::io;
 use std::net::IpAddr;
@@ -36,7 +37,8 @@ pub(super) async fn send(output: &mut Output, out: Out) -> io::Result<()> {
     output.send_only(out.finish().ok_or_else(too_large)?).await
 }
 
-/// Answers ApiVersions. A newer version is answered in the form of version 0, and the client then asks again.
+/// Answers ApiVersions. If the request's version is too new (`is_known` is false), the answer is written in the format
+/// of version 0. The client then asks again with an older version.
 pub(super) fn api_versions(is_known: bool, out: &mut Out) {
     out.i16(if is_known { NONE } else { UNSUPPORTED_VERSION }).count(OFFERED.len());
     for (key, lowest, highest) in OFFERED {
@@ -64,7 +66,7 @@ pub(super) async fn admit(
             Request::SaslHandshake(mechanism) => {
                 let code = if mechanism == PLAIN { NONE } else { UNSUPPORTED_SASL_MECHANISM };
                 out.i16(code).count(1).string(PLAIN);
-                // After version 0, the token and its answer are frames without a header.
+                // After a handshake of version 0, the SASL token and its answer are sent as frames without a header.
                 if header.version == 0 && code == NONE {
                     send(output, out).await?;
                     let token = input.next().await?.bytes;

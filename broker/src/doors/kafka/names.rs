@@ -36,14 +36,14 @@ pub(super) fn pattern_of(name: &str) -> Result<Pattern, Refusal> {
     Pattern::new(text).map_err(|error| invalid(&error))
 }
 
-/// Returns the byte for which the beginning of a text stands, if it has the form `_xHH_`.
+/// If `text` begins with an escape of the form `_xHH_`, returns the byte that it encodes.
 fn escaped(text: &[u8]) -> Option<u8> {
     let [b'_', b'x', high, low, b'_', ..] = text else { return None };
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()
 }
 
-/// Returns the name of a topic or pattern that every Kafka client accepts.
+/// Translates an AKLight topic or pattern into a name that has only the characters that Kafka allows.
 pub(super) fn name_of(pattern: &str) -> String {
     let mut name = String::with_capacity(pattern.len() + 1);
     for level in pattern.split('/') {

@@ -18,7 +18,8 @@ use super::wire::Out;
 /// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;
 
-/// The offset and the client's text, by topic or pattern and by partition.
+/// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and the text that the
+/// client committed with it.
 type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
 
 fn offsets_in(state: Option<&ClientState>) -> Offsets {

@@ -31,7 +31,8 @@ use super::wire::Out;
 /// which holds 32 MiB.
 const STORED_BYTES_MAX: usize = 24 << 20;
 
-/// Upper bounds for the bytes that the log adds to each record, and to each batch for its topic and producer.
+/// Upper bounds for the log's overhead in bytes: for each record, and for each batch. The overhead of a batch holds the
+/// names of its topic and its producer.
 const RECORD_COST: usize = 24;
 const BATCH_COST: usize = 400;
 
@@ -172,7 +173,7 @@ impl Adding<'_> {
     }
 }
 
-/// Returns the number that is closest to `near` among those that Kafka's `sequence` may stand for.
+/// Extends Kafka's `sequence`, which wraps around at `LAP`, to 64 bits. Chooses the value that is closest to `near`.
 fn unwrapped(sequence: i32, near: u64) -> u64 {
     let sequence = u64::from(sequence.cast_unsigned());
     (near.saturating_add(LAP / 2).saturating_sub(sequence) / LAP * LAP).min(u64::MAX / 2) + sequence
@@ -216,9 +217,9 @@ impl Produced {
     }
 }
 
-/// Checks that records before a batch are really missing, and returns a retriable error otherwise. A replaced leader
-/// may report a gap that does not exist, and a client gives up if its oldest batch is out of order. `is_current` caches
-/// whether this broker has caught up with the log.
+/// Confirms a reported gap in a producer's sequence numbers, or else returns a retriable error. A former leader may
+/// report a gap that does not exist. That report must not reach the client, which gives up if its oldest batch is out
+/// of order. `is_current` caches whether this broker has caught up with the log.
 async fn confirm_gap(
     client: &Client,
     added: &Added,

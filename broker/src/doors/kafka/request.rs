@@ -63,7 +63,7 @@ pub struct Fetch<'a> {
     pub wait_ms: i32,
     pub bytes_min: i32,
     pub bytes_max: i32,
-    /// Partition, offset and maximum number of bytes.
+    /// The topics to read. Each tuple holds a partition, the first offset to read, and the maximum number of bytes.
     pub topics: Topics<'a, (i32, i64, i32)>,
 }
 

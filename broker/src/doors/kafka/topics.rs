@@ -15,13 +15,13 @@ use super::door::{Client, node_id};
 use super::names::{NAME_BYTES_MAX, name_of, pattern_of};
 use super::wire::{List, Out};
 
-/// The value of a field for authorized operations that were not computed.
+/// Kafka's value for the field `authorized_operations` when the broker has not computed it.
 pub(super) const OPERATIONS_OMITTED: i32 = i32::MIN;
 
-/// The type of a resource that is a topic.
+/// Kafka's `resource_type` for a topic, in DescribeConfigs.
 const RESOURCE_TOPIC: i8 = 2;
 
-/// The source of a setting that has its default value.
+/// Kafka's `config_source` for a setting that has its default value.
 const DEFAULT_CONFIG: i8 = 5;
 
 /// Checks that a name is valid, and that the client may read or write it.
@@ -31,7 +31,7 @@ fn check_known(client: &Client, name: &str) -> Result<(), Refusal> {
         pattern.as_literal().is_some_and(|topic| rights.may_write(topic.as_bytes()))
             || !rights.readable(&pattern).is_empty()
     };
-    // The request does not say whether the client is a producer or a consumer.
+    // A refusal names both rights, because the request does not say whether the client is a producer or a consumer.
     let needs = format_args!("read {pattern}' or 'write {pattern}");
     let checked = client.access.caller().check(format_args!("use {pattern}"), needs, allows);
     Ok(checked.map(drop).map_err(StoreError::from)?)

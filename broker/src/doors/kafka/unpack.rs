@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use super::code::{INVALID_RECORD, MESSAGE_TOO_LARGE, Refusal, UNSUPPORTED_COMPRESSION_TYPE};
 use super::wire::Reader;
 
-/// The beginning of snappy's blocks as the Java library xerial frames them. Two version numbers follow.
+/// The magic bytes that the Java library xerial writes before its snappy blocks. Two version numbers follow.
 const XERIAL: &[u8] = b"\x82SNAPPY\0";
 
 /// The largest window that a zstd frame may ask for, in bytes. The levels up to 19 need no more (RFC 8878, 3.1.1.1.2).
@@ -44,8 +44,8 @@ pub(super) fn unpack(
     }
 }
 
-/// Returns the work of starting a decoder, as the number of bytes of records that cause about as much work. The decoder
-/// of lz4 clears a buffer of the block size that the frame declares, up to 4 MiB, even for one byte of records.
+/// Returns the cost of starting a decoder. The unit is the work of processing one byte of records. The decoder of lz4
+/// clears a buffer of the block size that the frame declares, up to 4 MiB, even for one byte of records.
 pub(super) fn effort(codec: i16, packed: &[u8]) -> usize {
     match (codec, packed.get(5)) {
         // Bits 4 to 6 of this byte encode the block size ("LZ4 Frame Format Description", BD byte).
@@ -62,7 +62,7 @@ pub(super) fn too_much() -> Refusal {
     )
 }
 
-/// Returns the size without compression. If that is more than `bytes_max`, `plain` is not complete.
+/// Decompresses snappy data into `plain`, and returns its size. Stops early if the size exceeds `bytes_max`.
 fn snappy(packed: &[u8], bytes_max: usize, plain: &mut Vec<u8>) -> io::Result<usize> {
     let framed = packed.strip_prefix(XERIAL).and_then(|rest| rest.get(8..));
     let mut blocks = Reader { rest: framed.unwrap_or(packed), version: 0 };

@@ -1,12 +1,13 @@
 //! The primitive types of Kafka's protocol. Numbers are big-endian.
 //!
-//! Reading allocates nothing. A list is checked once, and is read again when it is used, so a count in a frame can
-//! never reserve memory.
+//! Reading allocates nothing. A list is validated once, and is parsed again when it is used. So a client cannot make
+//! the broker allocate memory by sending a large item count.
 
 /// The maximum number of items in a list. It bounds the work that one request can cause.
 pub const ITEMS_MAX: usize = 100_000;
 
-/// The maximum size of a response in bytes. A small request can ask for the same large answer many times.
+/// The maximum size of a response in bytes. The limit is needed because one small request can name the same large item
+/// many times.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed to tell.
@@ -72,12 +73,12 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.take(length)?).ok().map(Some)
     }
 
-    /// Null is read as empty.
+    /// Reads a string. Null is read as empty.
     pub fn string(&mut self) -> Option<&'a str> {
         self.nullable_string().map(Option::unwrap_or_default)
     }
 
-    /// Null is read as empty.
+    /// Reads a byte array. Null is read as empty.
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.i32()?).unwrap_or_default();
         self.take(length)
@@ -125,7 +126,7 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// Null is read as empty.
+    /// Reads a list whose items are parsed by `read`. Null is read as empty.
     pub fn list<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
         Some(self.nullable_list(read)?.unwrap_or(List { count: 0, items: *self, read }))
     }

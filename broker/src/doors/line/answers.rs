@@ -126,7 +126,8 @@ impl Answers {
                     }
                 }
             }
-            // A client that has ended its last subscription no longer lags. Otherwise this task would never wait again.
+            // `behind` is cleared when the last subscription has ended. Otherwise this task would spin instead of
+            // waiting.
             behind &= !self.live.is_empty();
             // After a SUBSCRIBE, records are held back until the command queue is empty, because more SUBSCRIBEs may
             // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
@@ -223,8 +224,8 @@ impl Answers {
         Ok(Then::GoOn)
     }
 
-    /// Answers the DONEs that were gathered. The future is boxed, so that it does not enlarge the task of every
-    /// connection.
+    /// Carries out and answers the DONE commands that `Worker::gather` has collected. The future is boxed, so that it
+    /// does not enlarge the task of every connection.
     async fn finish(&mut self, next: &[u8]) {
         let refused = Box::pin(self.worker.finish(next, &mut self.out)).await;
         self.door.store.stats().commands_refused.inc_by(refused);

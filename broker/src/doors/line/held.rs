@@ -11,13 +11,15 @@ use std::ops::Range;
 
 use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
 
-/// This many of the newest receipts are always kept. The largest answer fits, even if no two ids are consecutive.
+/// This many of the newest receipts are always kept. That is enough for the largest answer to a RECEIVE, even if each
+/// message needs a receipt of its own.
 const RECEIPTS_KEPT: usize = RECEIVE_MAX as usize;
 
 /// The receipts of one connection.
 #[derive(Default)]
 pub(super) struct Held {
-    /// The key is the queue and the first id. The value has the receipt, and how many were inserted before it.
+    /// The key is the queue and the first message id of a receipt. The value is the receipt and a serial number, which
+    /// is used to forget the oldest receipts first.
     receipts: BTreeMap<(QueueName, u64), (Receipt, usize)>,
     inserted: usize,
 }

@@ -238,8 +238,8 @@ impl Intake {
         }
     }
 
-    /// Whether a record of this topic may have to wait until the cluster allows queues. For speed, only the topic's
-    /// first byte is checked.
+    /// Whether a record of this topic may need the slow check that the cluster supports queues (`Self::allow`). The
+    /// topics of queues begin with `$`. For speed, only that first byte is compared.
     #[inline]
     fn may_wait(&self, topic: &str) -> bool {
         topic.as_bytes().first() == Some(&b'$') && !matches!(self.queues_allowed, Some(Ok(())))

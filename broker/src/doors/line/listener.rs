@@ -194,7 +194,7 @@ async fn enter(
             let refused = say_and_close(socket, ErrorCode::Unauthorized.with(text))?;
             return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(())).map(|()| None);
         }
-        // The halves of a plain socket are not boxed twice, because every read and write passes through them.
+        // A plain socket is split directly, to avoid a second `Box` that every read and write would pass through.
         Accepted::Plain(socket) => noting(sending::split(socket), place),
         encrypted @ Accepted::Tls(_) => noting(encrypted.split(), place),
     };

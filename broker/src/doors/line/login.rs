@@ -20,7 +20,7 @@ use super::refusal;
 /// The maximum number of bytes that a client may send before it has logged in. An `AUTH` line has less than 1 KiB.
 const BYTES_MAX: usize = 4096;
 
-/// The maximum number of other lines before `AUTH`. A program that sends no `AUTH` is then disconnected.
+/// A client is disconnected once it has sent this many lines without sending `AUTH`.
 const OTHER_LINES_MAX: usize = 3;
 
 /// How long a client may take to log in. A person needs some time to paste a key.

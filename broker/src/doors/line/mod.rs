@@ -65,7 +65,7 @@ pub struct LineDoor {
     /// [`LONG_LINES_BYTES`]. There are always at least two permits. This minimum cannot exceed the memory limit,
     /// because `--max-line` is at most half of that limit.
     long_lines: Arc<Places>,
-    /// The answers that workers have not read yet.
+    /// Limits the memory of the answers that queue workers have not read yet.
     unread: Arc<Unread>,
 }
 

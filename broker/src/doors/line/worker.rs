@@ -24,7 +24,7 @@ use super::refusal;
 use crate::doors::unread::{Share, Unread};
 use crate::places::Place;
 
-/// The reason in the history of a message whose worker has left.
+/// The reason that is recorded when a message is returned to its queue because its worker has disconnected.
 const LEFT: &str = "the worker closed its connection";
 
 /// The state that a connection needs for the queue commands of a worker.
@@ -34,7 +34,8 @@ pub(super) struct Worker {
     place: Arc<Place>,
     held: Held,
     gathered: Option<Gathered>,
-    /// The answer to the next command, if it is a RECEIVE that ran together with the DONEs before it.
+    /// The result of a RECEIVE that was run early, together with the DONEs before it. It is kept here until that
+    /// RECEIVE is answered.
     early: Option<Result<(Tasks, Share), WireError>>,
     // Cancelled when the connection has broken, or the broker ends it.
     ended: CancellationToken,
@@ -46,7 +47,7 @@ pub(super) struct Worker {
 struct Gathered {
     queue: QueueName,
     receipts: Vec<Receipt>,
-    /// The number of receipts of each command.
+    /// For each DONE, in order, how many of the `receipts` belong to it.
     counts: Vec<usize>,
 }
 
@@ -138,8 +139,8 @@ impl Worker {
         if self.ended.is_cancelled() {
             return Ok(None);
         }
-        // The first request does not wait, and is not cancelled. So a client that has closed its sending side gets the
-        // messages that are there.
+        // The store is first asked without waiting, and this request cannot be cancelled. So a client that has closed
+        // its sending side still gets the messages that are available now.
         let receive = |wanted| self.unread.receive(queue, wanted, &self.place);
         let first = receive(Wanted { wait_ms: 0, ..wanted.clone() }).await;
         let (tasks, share) = first.map_err(|error| refused(&error))?;
@@ -272,7 +273,8 @@ fn size(task: &Task<'_>) -> usize {
     task.group.len() + task.payload.len() + headers.sum::<usize>()
 }
 
-/// Returns the error for a worker. Unlike a PRODUCE, each of its commands can simply be repeated.
+/// Translates an error of the store for a worker. If the outcome is unknown, the worker is told to repeat the command.
+/// That is safe for a worker's commands, unlike for a PRODUCE.
 fn refused(error: &StoreError) -> WireError {
     match error {
         StoreError::Unknown(_) => ErrorCode::Unavailable.with(&format!("{error}; repeat it")),

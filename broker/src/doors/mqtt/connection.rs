@@ -37,19 +37,22 @@ use super::session::{Delivery, Owed, Session, Source, Subscription};
 use super::sharing::{Member, Membership, Presence};
 use crate::doors::framed::{Frame, Input, Link, Output};
 
-/// No packet is read while the output has this many bytes. It has room for one message of the largest size.
+/// No packet is read while the output buffer holds at least this many bytes. A single message of the largest size stays
+/// below this limit.
 const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 
-/// How often a changed session is saved, and the other members of its groups are checked.
+/// How often a connection saves its changed session, and checks the other members of its shared subscriptions.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How long one turn keeps taking packets from a rate-limited account. They are acknowledged only when the turn ends.
+/// How long one turn of the connection's loop keeps reading packets if the account has a rate limit. The time is short,
+/// because the packets are acknowledged only when the turn ends.
 const PACED_TURN: Duration = Duration::from_millis(20);
 
-/// The number of reads with which an ending connection looks for the client's DISCONNECT.
+/// Before a connection ends, the socket is read at most this many times, in case the client has sent DISCONNECT.
 const LAST_READS: usize = 16;
 
-/// How long a client gets to read its last packets. A refused client may find the reason behind thousands of others.
+/// How long a client gets to read its last packets. A refused client gets longer, because it may have to read thousands
+/// of packets before the one that gives the reason.
 const FAREWELL: Duration = Duration::from_secs(1);
 const FAREWELL_REFUSED: Duration = Duration::from_secs(10);
 
@@ -71,7 +74,7 @@ struct Connection {
     groups: Vec<Membership>,
     /// How long the client may be silent, or `None` if there is no limit.
     silence_max: Option<Duration>,
-    /// The length of the output that does not depend on an unsaved state.
+    /// The number of bytes at the start of `output` that may be sent even if saving the session fails.
     safe_bytes: usize,
     /// Whether a save has failed. The session in memory then has changes that the client was never told about.
     is_unsaved: bool,
@@ -219,7 +222,8 @@ impl Connection {
         taken.and(stored.map_err(End::from))
     }
 
-    /// `has_ends` says whether this broker has caught up with the log since the packet arrived.
+    /// Processes one packet. `has_ends` says whether this broker has caught up with the log since the packet arrived.
+    /// It lets SUBSCRIBE packets that arrive together share one wait.
     async fn take_one(&mut self, frame: &[u8], has_ends: &mut bool) -> Result<(), End> {
         let Self { access, session, peer, output, deliverer, inbox, held, .. } = self;
         match packet::decode(frame, peer.is_v5)? {
@@ -364,7 +368,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Brings one of the client's groups up to date, and passes on the records that it assigns to the client.
+    /// Updates the group of the client's `nth` shared subscription. Records that the group assigns to this client are
+    /// queued for delivery.
     async fn step(&mut self, nth: usize, presence: Presence) -> Result<(), Reason> {
         let group = &mut self.groups[nth];
         if group.is_due || presence != Presence::Connected {
@@ -390,7 +395,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Saves the session if the output depends on it. After a failure, that output is dropped.
+    /// Saves the session if unsent packets depend on its changes. If saving fails, those packets are dropped.
     async fn save(&mut self) -> Result<(), Reason> {
         if self.is_unsaved {
             return Err(Reason::taken_over());

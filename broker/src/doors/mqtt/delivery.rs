@@ -24,13 +24,14 @@ use super::subscriptions::{AHEAD_BYTES, Loaded, Subscriptions};
 /// No message is added to a client's output once it has this many bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-/// The number of records that are read by position at once.
+/// The maximum number of records that one call of `Deliverer::load` reads from the log.
 const READ_RECORDS: usize = 128;
 
-/// The maximum number of retained or newest records that are listed at once. Such a list takes less than 1 MB.
+/// The maximum number of retained or newest records whose positions are queued in `Deliverer::listed` at once. They
+/// take less than 1 MB.
 const LISTED_MAX: usize = 8192;
 
-/// Why a record is read by its position.
+/// The reason for sending a record that has to be looked up by its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Turn {
     /// The record was in flight on the last connection, with this packet identifier.
@@ -46,10 +47,12 @@ pub(super) struct Deliverer {
     pub(super) subscriptions: Subscriptions,
     /// The filters of the subscriptions that must still get their retained or newest records.
     owed: BTreeSet<String>,
-    /// The filter whose records are in `listed`, and the first offset of each partition when they were listed.
+    /// The filter whose records are in `listed`, and the start offset of each partition when `listed` was filled. A
+    /// changed start offset shows that retention may have moved these records.
     listing: Option<(String, Vec<Offset>)>,
     listed: VecDeque<(Turn, Delivery)>,
-    /// The first record of the filter in `listing` that did not fit into `listed`.
+    /// `listed` was full before all records that match the filter in `listing` were added. Listing continues at this
+    /// record.
     unlisted: Option<Position>,
     assigned: VecDeque<(Turn, Delivery)>,
     loaded: VecDeque<(Turn, Loaded)>,
@@ -103,7 +106,7 @@ impl Deliverer {
         }
     }
 
-    /// Whether records must be sent before any new one.
+    /// Whether new records must wait, because resent, retained or `$last/` records have to be sent first.
     fn is_behind(&self) -> bool {
         !self.listed.is_empty() || !self.owed.is_empty() || self.listing.is_some()
     }
@@ -130,7 +133,8 @@ impl Deliverer {
             && in_flight(session) < peer.window
     }
 
-    /// Reads once if necessary, and appends messages while the client has room. Returns their number.
+    /// Appends PUBLISH packets to `out` until it is full or the client's limit of messages in flight is reached. Reads
+    /// from the log first if necessary. Returns the number of messages.
     pub(super) fn deliver(
         &mut self,
         access: &Access,
@@ -201,7 +205,8 @@ impl Deliverer {
         } else {
             (access.retained(&pattern, &ends), Source::Plain)
         };
-        // A record in the session's backlog is not listed, so that it does not overtake older records of its topic.
+        // A record is left out if the subscription will still get it as a new record (its backlog). Sending it now
+        // would let it overtake older records of its topic.
         let is_in_backlog = |nth: usize, offset: u64| {
             offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
         };
@@ -231,7 +236,7 @@ impl Deliverer {
         let positions: Vec<_> =
             list.iter().take(READ_RECORDS).map(|(_, it)| in_log(it.at)).collect();
         let Some(first) = positions.first() else { return Ok(()) };
-        // The value is `None` for a record that has no room in memory now.
+        // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
         let (mut found, mut bytes) = (HashMap::new(), 0);
         access.read_at(&positions, &mut |partition, offset, record| {
             let has_room = bytes < AHEAD_BYTES || (partition, offset) == *first;

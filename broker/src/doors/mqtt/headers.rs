@@ -16,7 +16,8 @@ use super::reason::{IMPLEMENTATION_SPECIFIC_ERROR, Reason};
 
 const QOS: &str = "mqtt.qos";
 
-/// The header with the publisher's session. It is set only if the publisher has a subscription with No Local.
+/// The header that names the publisher's session, so that the message is not sent back to it. It is set only if the
+/// publisher has a matching subscription with the option No Local.
 pub(super) const SENDER: &str = "mqtt.sender";
 
 /// The headers for the properties of a message. Numbers are decimal text.

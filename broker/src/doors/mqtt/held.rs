@@ -13,14 +13,14 @@ use super::door::{MqttDoor, Seat};
 use super::reason::{Reason, SERVER_BUSY};
 use super::session::Session;
 
-/// The kind of saved state.
+/// The name under which MQTT sessions are saved in the cluster's metadata.
 pub(super) const SESSION: &str = "mqtt";
 
-/// How long a new connection waits for the old connection at another broker to release the session. A client that has
-/// just sent DISCONNECT there must not have its will published.
+/// How long a new connection waits for the old connection at another broker to release the session. Without the wait,
+/// the takeover could publish the will of a client that has just sent DISCONNECT there.
 const RELEASE_WAIT: Duration = Duration::from_millis(250);
 
-/// How often a connection tries to take a session that is being changed elsewhere.
+/// The maximum number of attempts to take over a session that another connection keeps changing.
 const TRIES: usize = 16;
 
 /// A session that this connection has taken.
@@ -82,7 +82,8 @@ impl Held {
                 // not have yet.
                 access.before_comparing().await?;
             }
-            // A client that comes back within the delay of its will, and keeps its session, withdraws the will.
+            // The will of the previous connection is published now, unless the client resumes its session before the
+            // will's delay has passed.
             let is_due = |will: &&Will| {
                 present.is_none_or(|old| will.delay_ms == 0 || old.due_will(now_ms).is_some())
             };
@@ -145,8 +146,8 @@ impl Held {
             Some(session) if self.replace(&old, Some(with(session, &released))).await.is_ok() => {
                 Ok(true)
             }
-            // If no new session is saved, for example for lack of space, the old one is released. The change to the
-            // will must be saved in any case.
+            // There is no new session to save, or saving it failed, for example for lack of space. The session is then
+            // released with its old content, because the change to the will must be saved in any case.
             _ => self.replace(&old, Some(released)).await.map(|()| false),
         }
     }

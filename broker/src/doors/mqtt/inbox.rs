@@ -39,7 +39,8 @@ pub(super) struct Inbox {
 struct PendingAck {
     kind: u8,
     id: u16,
-    /// The partition that must have stored the message, or why it is refused.
+    /// The partition whose write must succeed before this acknowledgement is sent, or `None` if nothing is written. An
+    /// error is the reason for refusing the packet.
     result: Result<Option<PartitionId>, Reason>,
 }
 
@@ -72,7 +73,8 @@ impl Inbox {
             let text = format!("at most {RECEIVE_MAX} messages with QoS 2 may wait for PUBREL");
             return Err(Reason::new(RECEIVE_MAXIMUM_EXCEEDED, text));
         }
-        // The repeat of a message is stored again only if an earlier connection may have failed to store it.
+        // A repeated QoS 2 message is passed to the store again only if an earlier connection may have failed to store
+        // it.
         let is_stored = known.is_some() && !by.is_lasting;
         let result =
             if is_stored { Ok(None) } else { self.add(&mut by, &message, sequence).map(Some) };
@@ -97,7 +99,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Returns the topic of a message that has only an alias. Notes the alias of a message that has both.
+    /// Handles topic aliases. If the message has only an alias, returns the topic that it stands for. If the message
+    /// has both a topic and an alias, remembers the pair and returns `None`.
     fn resolve(&mut self, message: &Message<'_>) -> Result<Option<String>, Reason> {
         let alias = message.properties.number(TOPIC_ALIAS);
         if alias.is_some_and(|alias| !(1..=ALIASES_MAX).contains(&alias)) {

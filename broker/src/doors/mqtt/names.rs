@@ -24,7 +24,8 @@ pub(super) enum Kind {
     Shared,
 }
 
-/// Whether the text after a percent sign makes it an escape. `is_level` says that the sign begins its level.
+/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level` says that the sign is the
+/// first character of a topic level.
 fn is_escape(after: &str, is_level: bool) -> bool {
     let rest = after.trim_start_matches("25");
     rest.starts_with("7C") || is_level && rest.is_empty()

@@ -32,7 +32,7 @@ pub(super) enum Value<'a> {
     Pair(&'a str, &'a str),
 }
 
-/// Returns how many bytes the number of a property takes, or `None` if it is not a number of a fixed size.
+/// Returns the size in bytes of a property's value, or `None` if the value is not an integer of a fixed size.
 const fn width(id: u8) -> Option<usize> {
     match id {
         PAYLOAD_FORMAT | REQUEST_PROBLEM | REQUEST_RESPONSE => Some(1),

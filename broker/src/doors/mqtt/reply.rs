@@ -160,8 +160,8 @@ impl Peer {
         }
     }
 
-    /// Appends PUBLISH. Returns false if it is too large for the client. The first topics get aliases, if the client
-    /// allows that.
+    /// Appends PUBLISH. Returns false if it is too large for the client. Each new topic gets an alias until the
+    /// client's limit of aliases is reached.
     pub(super) fn publish(&mut self, out: &mut Vec<u8>, packet: Outgoing<'_>) -> bool {
         let Outgoing { flags, id, topic, mut properties, payload } = packet;
         let known = self.aliases.get(topic).copied();

@@ -25,18 +25,21 @@ pub(super) struct Session {
     /// For each partition, the first offset that was not sent or skipped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next: Vec<u64>,
-    /// The records at `next` that were sent under their own topic, but not yet under `$last/`.
+    /// A record that matches both a plain and a `$last/` subscription is sent twice. These are the records at the
+    /// offsets in `next` for which only the `$last/` copy remains to be sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) half_sent: Vec<Position>,
     /// The messages that are in flight to the client, oldest first.
     #[serde(skip_serializing_if = "VecDeque::is_empty")]
     pub(super) sent: VecDeque<Sent>,
-    /// The client's messages with QoS 2 that it has not released: the sequence number for each packet identifier.
+    /// The QoS 2 messages for which the client has not sent PUBREL yet. Maps each packet identifier to the message's
+    /// sequence number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) received: BTreeMap<u16, u64>,
     /// The highest sequence number that was given to a message of the client.
     pub(super) sequence: u64,
-    /// A random number that names the session in its sequence numbers and in the header for No Local.
+    /// A random id of the session. It is part of the producer id under which QoS 2 messages are deduplicated, and it
+    /// marks the client's own messages for the option No Local.
     pub(super) name: u64,
     #[serde(skip)]
     pub(super) must_save: bool,

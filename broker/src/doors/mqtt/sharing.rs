@@ -16,7 +16,7 @@ use super::reason::{Reason, SERVER_BUSY};
 use super::session::Position;
 use crate::doors::framed::Common;
 
-/// The kind of saved state.
+/// The name under which the groups of shared subscriptions are saved in the cluster's metadata.
 const GROUP: &str = "mqtt-share";
 
 /// The maximum number of records that are assigned to one member.
@@ -25,7 +25,7 @@ const ASSIGNED_MAX: usize = 128;
 /// The minimum time for which a group is kept after its last change, in milliseconds.
 const KEEP_MS_MIN: u64 = 600_000;
 
-/// How often a member tries to change a group that other brokers are changing too.
+/// The maximum number of attempts to change a group that other brokers are changing too.
 const TRIES: usize = 32;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -39,13 +39,13 @@ struct Group {
     turn: usize,
 }
 
-/// A session that has the subscription.
+/// A member of a group: a client's session that has the shared subscription.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) client_id: String,
     /// The id of the saved session.
     pub(super) session: u32,
-    /// The token of the connection, or `None` while the client is away.
+    /// Identifies the connection that holds the member's session. It is `None` while the client is disconnected.
     pub(super) token: Option<u64>,
     /// The number of messages that may be in flight to the client.
     pub(super) window: usize,
@@ -95,7 +95,7 @@ pub(super) struct Membership {
     pub(super) filter: String,
     /// Whether [`Self::step`] may have something to do.
     pub(super) is_due: bool,
-    /// The records that the client is done with, and that the group does not know of yet.
+    /// The records whose delivery to the client is complete, but which the saved group still lists as assigned.
     pub(super) finished: Vec<Position>,
     pattern: Pattern,
     saved: Saved,
@@ -176,7 +176,7 @@ impl Membership {
         (presence == Presence::Connected).then(Vec::new).ok_or_else(busy)
     }
 
-    /// Returns the group with this member's own changes.
+    /// Returns `group` after removing this member's finished records and applying its `presence`.
     fn with_me(&self, access: &Access, mut group: Group, me: &Member, presence: Presence) -> Group {
         for member in group.members.iter_mut().filter(|member| member.token == me.token) {
             member.assigned.retain(|position| !self.finished.contains(position));

@@ -22,7 +22,7 @@ use super::session::{Delivery, Position, Session, Source, Subscription};
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
 const WATCHED_MAX: usize = 32;
 
-/// The memory for the records that are read ahead in one partition, in bytes. One record more may be read.
+/// The memory for the records that are read ahead in one partition, in bytes. The last record may exceed the limit.
 pub(super) const AHEAD_BYTES: usize = 256 << 10;
 
 /// A record that was read for a client.
@@ -51,7 +51,8 @@ pub(super) struct Subscriptions {
     /// The plain subscriptions, and those with `$last/`. They are boxed, because each tree node reserves room for two.
     trees: [PatternTree<Box<Subscription>>; 2],
     live: Live,
-    /// The patterns of `live` and their watches, unless there are too many.
+    /// The subscribed patterns. `watches` has a watch for each, at the same index. Above `WATCHED_MAX` patterns, both
+    /// lists are empty and `commits` is used instead.
     watched: Vec<Pattern>,
     watches: Vec<Watch>,
     commits: Option<watch::Receiver<u64>>,

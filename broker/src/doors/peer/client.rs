@@ -31,13 +31,14 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport without any connections, which uses plain text.
+    /// Creates a transport that does not encrypt. It has no connections yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Creates a transport without any connections, which uses TLS if the broker has a secret.
+    /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret. It has no connections
+    /// yet.
     #[must_use]
     pub fn with(tls: Option<PeerTls>) -> Self {
         Self { links: Arc::new(Links::with(tls)) }

@@ -170,7 +170,8 @@ async fn accept(listener: &TcpListener) -> io::Result<Option<(TcpStream, SocketA
     }
 }
 
-/// Performs the handshake if there is a secret, and then serves the connection. With a secret, `place` is in the lobby.
+/// Performs the handshake if there is a secret, and then serves the connection. If there is a secret, `place` is a slot
+/// in the lobby, and is exchanged for one of `places` after the handshake.
 async fn admit(
     socket: TcpStream,
     place: Place,

@@ -23,7 +23,7 @@ pub enum Scale {
     Percent,
     /// Bytes per second.
     Bytes,
-    /// Any number, also a negative one.
+    /// A number without a unit, which may be negative.
     Plain,
 }
 
@@ -55,7 +55,7 @@ impl Scale {
 pub struct Picture<'a> {
     /// The text above the chart.
     pub title: Vec<Span<'a>>,
-    /// The curves.
+    /// The samples and the drawing style of each curve.
     pub curves: Vec<(&'a Series, Style)>,
     /// The unit of the numbers.
     pub scale: Scale,

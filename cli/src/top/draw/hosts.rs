@@ -44,7 +44,7 @@ const SPAN_MS: u64 = 5_000;
 /// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle hosts flat.
 const PERCENT_LEAST: f64 = 10.0;
 
-/// Returns the number of lines that the hosts take.
+/// Returns the height of the list of hosts, in screen lines.
 pub fn lines(app: &App) -> u16 {
     u16::try_from(app.model.hosts.len().min(LINES_MAX)).unwrap_or(0)
 }

@@ -51,7 +51,7 @@ enum Show {
     Image,
 }
 
-/// A column: its content, its heading, its minimum width, and the sort column that it corresponds to.
+/// A column of the list. The fields are its content, its heading, its minimum width, and its sort key, if it has one.
 struct Shape(Show, &'static str, u16, Option<Column>);
 
 /// The columns, from left to right.

@@ -18,7 +18,8 @@ use crate::top::rows::Tone;
 
 const COLUMNS: &Columns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
 
-/// A curve connects two samples if they are at most `GAP_INTERVALS` intervals or at most `GAP_MS_MIN` apart.
+/// A curve has a gap where two samples are further apart than `GAP_INTERVALS` sampling intervals. Samples that are at
+/// most `GAP_MS_MIN` apart are always connected.
 const GAP_INTERVALS: u64 = 3;
 const GAP_MS_MIN: u64 = 10_000;
 

@@ -41,7 +41,8 @@ const WORKERS: &Columns = &[
     ("LAST FAILURE", false),
 ];
 
-/// A name takes at most the screen's width divided by this number, so that the numbers fit on the smallest screen.
+/// A name is shortened to the screen's width divided by this constant. That leaves room for the columns of numbers,
+/// even on the smallest screen.
 pub const NAME_PART: usize = 5;
 
 const NO_QUEUES: [&str; 4] = [

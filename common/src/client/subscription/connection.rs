@@ -63,7 +63,7 @@ pub(super) enum Said {
     Bye,
 }
 
-/// A socket with its unanswered requests. This type has no `Debug`, because its output may hold the key.
+/// A socket with its unanswered requests. This type has no `Debug`, because the buffer `out` may hold the login key.
 pub(super) struct Connection {
     stream: Stream,
     cutter: LineCutter,

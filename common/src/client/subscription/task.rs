@@ -308,7 +308,8 @@ impl Task {
         }
     }
 
-    /// Tells the caller that the key or a right was refused. Returns the reason for the end of the connection.
+    /// Tells the caller that the broker refused the key, or that the account lacks a right. Returns the text that says
+    /// why the connection ends.
     pub(super) fn denied(&mut self, error: WireError) -> String {
         let reason = LoginError::refused(&error).into();
         self.tell_refusal(error);

@@ -1,7 +1,7 @@
 //! Decodes the commands for workers: RECEIVE, DONE, RETURN and HOLD.
 //!
-//! RECEIVE and RETURN may end early, and an empty field stands for its default. Numbers are checked against the limits
-//! of [`crate::queue`] here, so that the error can name the field.
+//! RECEIVE and RETURN may omit their last fields. An omitted or empty field gets its default value. Numbers are checked
+//! against the limits of [`crate::queue`] here, so that the error can name the field.
 
 use std::ops::RangeInclusive;
 
@@ -60,7 +60,8 @@ pub(super) fn decode_hold(rest: Option<&[u8]>) -> Decoded<'_> {
     })
 }
 
-/// Splits a line into `needed` to N fields. Missing fields are empty, and the last may contain the separator `|`.
+/// Splits a line into N fields, of which the first `needed` are required. A missing optional field is returned as
+/// empty. The last field may contain the separator `|`.
 fn at_least<'a, const N: usize>(
     needed: usize,
     rest: Option<&'a [u8]>,

@@ -36,7 +36,7 @@ use super::secret::{Secret, given, secret};
 use super::sender::Patience;
 use crate::alerts::Destination;
 
-/// Why a mail cannot be written.
+/// Why a mail cannot be composed.
 type MailError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The maximum number of mails per minute to each recipient. Nobody would read more mails, and mail
@@ -153,8 +153,8 @@ impl EmailArgs {
 }
 
 impl EmailArgs {
-    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the name is given in the URL
-    /// (`smtp://server/name`), where the mail library finds it by itself.
+    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the URL contains the name
+    /// (`smtp://server/name`), because the mail library then takes the name from the URL.
     fn hello(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
         if let Some(name) = given(&self.smtp_hello) {
             let name = name.trim().to_owned();

@@ -95,8 +95,8 @@ pub struct Job {
     /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
     /// needed any more.
     pub held_up_ms: Option<u64>,
-    /// The ids of earlier messages that have the same recipient as this message and are about the same alerts. Those
-    /// messages are sent first, so that the end of an alert is not reported before its beginning.
+    /// The ids of the messages that must be sent before this one: earlier messages to the same recipient about the same
+    /// alerts. Otherwise the end of an alert could be reported before its beginning.
     pub behind: Vec<u64>,
     ends_ms: u64,
     looks_up: bool,
@@ -141,7 +141,7 @@ impl Job {
         }
     }
 
-    /// Returns true unless the delivery service is known to have the message.
+    /// Returns whether the delivery service has yet to confirm that it accepted the message.
     #[must_use]
     pub fn is_untold(&self) -> bool {
         !matches!(self.stage, Stage::Follow { .. })
@@ -162,8 +162,8 @@ impl Job {
         if self.is_untold() { due_ms.min(self.ends_ms) } else { due_ms }
     }
 
-    /// Returns the reason for giving up the message if it has reached its maximum age. `trouble` is the current problem
-    /// of the delivery service.
+    /// Returns the reason for giving up the message if it has reached its maximum age. `trouble` says why the delivery
+    /// service accepts nothing at present. It is used if the message has no failure of its own.
     #[must_use]
     pub fn given_up(
         &self,
@@ -182,7 +182,7 @@ impl Job {
         })
     }
 
-    /// Returns whether this message and that of `other` are about the same alert and go to the same recipient.
+    /// Returns whether this job's message and `other`'s message share an alert and go to the same recipient.
     #[must_use]
     pub fn follows(&self, other: &Self) -> bool {
         let about = |alert: &crate::alerts::Alert| {

@@ -46,8 +46,8 @@ use crate::alerts::{Alert, Notice};
 
 pub use self::patience::Patience;
 
-/// The maximum number of unfinished messages in the sending task. It equals the number of unsent
-/// messages that the consumer's state can hold for one channel, such as e-mail.
+/// The maximum number of unfinished messages in the sending task. The consumer's state has the same limit on the unsent
+/// messages of one channel, such as e-mail.
 const JOBS_MAX: usize = NOTICES_MAX;
 
 /// The number of messages that may be sent in a burst before the rate limit delays further messages.
@@ -363,7 +363,8 @@ impl Sender {
         step
     }
 
-    /// Updates the circuit breaker and the current problem of the delivery service after an answer, and logs failures.
+    /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A temporary failure is also
+    /// kept in `trouble`, to explain why other messages wait.
     fn note(&mut self, to: &str, failure: Option<&Failure>, step: &Step) {
         let now_ms = self.clock.monotonic_ms();
         let outage = matches!(
@@ -394,7 +395,7 @@ impl Sender {
     }
 }
 
-/// The error that says that the receiving end of the event channel was dropped.
+/// The error returned when the receiver of the event channel was dropped.
 struct Gone;
 
 async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), Gone> {

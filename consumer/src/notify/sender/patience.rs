@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The timeouts, pauses and limits for requests to a delivery service, such as a mail server. Tests use shorter ones.
 #[derive(Debug, Clone)]
 pub struct Patience {
-    /// How long a connection to the delivery service may take.
+    /// How long it may take to connect to the delivery service.
     pub connect_timeout: Duration,
     /// How long the delivery service may take to answer. A mail server has six times as long, because it checks a mail
     /// before it answers.

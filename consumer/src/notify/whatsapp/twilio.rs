@@ -131,7 +131,7 @@ impl Twilio {
         let query = [
             ("To", to),
             ("From", &self.settings.from),
-            // In the URL, a `=` follows the name. The parameter then reads `DateSent>=`: sent on `day` or later.
+            // The URL joins name and value with `=`, which gives `DateSent>=day`: sent on `day` or later.
             ("DateSent>", day),
             ("PageSize", LOOKED_THROUGH),
         ];

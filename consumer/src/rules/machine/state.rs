@@ -52,8 +52,8 @@ pub struct TopicState {
     /// The time between two samples of the topic, as the samples themselves say, or 0 if it is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
-    /// The number of samples that have arrived for another topic of the same container or machine since this topic's
-    /// last sample. A high count suggests that this topic is no longer measured.
+    /// Counts the samples of a related topic, such as the container's `state`. Each sample of this topic resets the
+    /// count, so a high count suggests that this topic is no longer measured.
     #[serde(skip)]
     pub missed: u32,
     /// The value that the rule compared last. This is the value of the newest sample, unless the rule
@@ -144,8 +144,8 @@ impl TopicState {
         gap_ms
     }
 
-    /// Returns how far apart two samples may be for a rule's condition to count as true all the time between them.
-    /// `run_ms` is how long the rule requires the condition to hold.
+    /// Returns the longest gap between two samples that does not interrupt a rule's condition. `run_ms` is how long the
+    /// rule requires the condition to hold.
     pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }

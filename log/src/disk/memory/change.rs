@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// How many bytes a disk writes either completely or not at all.
+/// The size of a sector in bytes. A disk writes a sector either completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
 /// A file as a process sees it, and as it is on the disk.
@@ -14,7 +14,8 @@ pub(super) struct FileState {
     pub now: Vec<u8>,
     pub durable: Vec<u8>,
     pub pending: Vec<Change>,
-    /// The number of earlier changes to the file, which were already removed from `pending`.
+    /// The number of changes that syncs have removed from `pending` so far. A blocked sync uses it to find the changes
+    /// that it covers.
     pub settled: usize,
 }
 

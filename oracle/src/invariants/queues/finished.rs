@@ -1,9 +1,9 @@
 //! Checks that a finished message is not handed out again.
 //!
-//! A RECEIVE that is sent after the confirmation of a DONE must not get the message. If the DONE was confirmed while
-//! its worker held the message, there must be no later attempt at all, and no dead letter. A DONE that arrives after
-//! the visibility timeout is confirmed too, but by then the message may have been handed out again or moved to the
-//! dead-letter queue.
+//! A worker asks for a message with RECEIVE, and finishes it with DONE. Once the broker has confirmed the DONE, no
+//! later RECEIVE may get the message. If the DONE was confirmed while its worker held the message, there must be no
+//! later attempt at all, and no dead letter. A DONE that arrives after the visibility timeout is confirmed too, but by
+//! then the message may have been handed out again or moved to the dead-letter queue.
 
 use crate::invariants::Invariant;
 use crate::violation::{Found, Rule};

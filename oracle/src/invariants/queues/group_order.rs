@@ -1,4 +1,5 @@
-//! Checks the order within a group: a message is handed out only when the group's previous message has left the queue.
+//! Checks the order within a message group, a set of messages that must be processed one after another. A message may
+//! be handed out only when the group's previous message has left the queue.
 //!
 //! The messages of a group are ordered by their ids. A message has left the queue once a worker has sent a DONE for it,
 //! or once it has been moved to the dead-letter queue. No client sees when that move happens, but it cannot happen

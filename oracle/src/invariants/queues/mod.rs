@@ -1,7 +1,7 @@
 //! The guarantees of work queues, one per file.
 //!
-//! Most of them are checked after the last event. Whether a worker still held a message at some time depends on whether
-//! its connection was open, and only a later answer on that connection shows this.
+//! Most of them are checked after the last event. The reason is that a worker holds a message only while its connection
+//! is open. Only a later answer on that connection shows that it was still open at a given time.
 
 mod attempts;
 mod dead_once;

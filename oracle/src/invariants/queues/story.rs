@@ -7,12 +7,12 @@ use crate::{Event, QueueEvent, Task};
 const HOLD_US: u64 = 100_000;
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 
-/// Returns `message` as a worker receives it in the given attempt from the queue to which it was sent.
+/// Returns the `Task` for delivery number `attempt` of `message`. The message comes from its original queue.
 pub(super) const fn task(message: u64, attempt: u32) -> Task {
     Task { message, queue: 0, is_dead: false, group: 1, id: message, attempt }
 }
 
-/// Returns `message` as a worker first receives it from the dead-letter queue, where it has the id `id`.
+/// Returns the `Task` for the first delivery of `message` from the dead-letter queue, where it has the id `id`.
 pub(super) const fn dead(message: u64, id: u64) -> Task {
     Task { is_dead: true, id, ..task(message, 1) }
 }

@@ -7,12 +7,12 @@ use crate::sessions::states::StateTable;
 use crate::sessions::topics::TopicRegistry;
 
 impl MetadataMachine {
-    /// Calls `look` with the created and the deleted topics. No command is applied meanwhile, so it must be short.
+    /// Calls `look` with the created and the deleted topics. `look` must be quick, because it blocks metadata changes.
     pub fn topics<T>(&self, look: impl FnOnce(&TopicRegistry) -> T) -> T {
         look(&self.state.read().topics)
     }
 
-    /// Calls `look` with the saved states of clients. No command is applied meanwhile, so it must be short.
+    /// Calls `look` with the saved states of clients. `look` must be quick, because it blocks metadata changes.
     pub fn states<T>(&self, look: impl FnOnce(&StateTable) -> T) -> T {
         look(&self.state.read().states)
     }

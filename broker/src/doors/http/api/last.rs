@@ -21,7 +21,7 @@ use super::{ANSWER_BYTES_MAX, Api, Asked, Moment, Patterns, Visitor, parameters}
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Records;
 
-/// The number of topics whose records are read in one step.
+/// The newest records are read from the store for this many topics at a time.
 const TOGETHER: usize = 1000;
 
 #[derive(Debug, Deserialize, IntoParams)]

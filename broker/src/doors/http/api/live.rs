@@ -152,7 +152,7 @@ impl Streaming {
         let mut add = |_, _, record: &Record<'_>| listing.push(record);
         let pushed = match store.push(live, &mut add) {
             Ok(pushed) => pushed,
-            // The error is not reported here, because the next step ends the stream.
+            // A denial is not reported here. The next wait notices the invalid credential and ends the stream.
             Err(StoreError::Denied(_)) => return None,
             Err(error) => return Some(said("gap", &json!({ "error": error.to_string() }))),
         };

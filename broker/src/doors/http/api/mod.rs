@@ -51,7 +51,7 @@ const PATTERNS_MAX: usize = 16;
 /// usual size.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// The state that all requests share.
+/// The limits that all API requests share: on concurrent reads of the log, and on open event streams.
 #[derive(Clone)]
 pub(crate) struct Api {
     questions: Arc<Semaphore>,
@@ -120,7 +120,7 @@ impl TryFrom<u64> for Moment {
     }
 }
 
-/// The patterns in a request.
+/// The topic patterns of a query parameter such as `match`, in which they are separated by `|`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
 struct Patterns(Vec<Pattern>);

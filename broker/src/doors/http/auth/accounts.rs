@@ -1,6 +1,6 @@
 //! Creates, shows, changes and deletes users and keys, and makes login links.
 //!
-//! An account is shown as [`Shown`], and never serialized as it is stored, because it holds the hash of a password.
+//! Replies describe an account with [`Shown`]. They never contain the stored account, which holds the password's hash.
 
 use aklight_auth::{Account, AccountEdit, AccountKind, AccountLimits, Grant, LINK_SECONDS, ROOT};
 use aklight_store::Access;
@@ -247,8 +247,8 @@ pub(crate) async fn link(
     let name = username.as_deref().or(store.caller().account_name()).unwrap_or(ROOT);
     let url = shared.config.public_url.clone().unwrap_or_else(|| {
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        // The link uses https only if TLS is required or the user has supplied a certificate. Commands use TLS whenever
-        // they have the secret, but a browser does not trust the cluster's own certificate authority.
+        // The link uses https only if TLS is required or the user has supplied a certificate. This request may use TLS
+        // in other cases too, but a browser does not trust the cluster's own certificate authority.
         let is_for_browsers = shared.config.requires_tls || shared.config.has_own_certificate;
         let scheme = if lease.is_tls && is_for_browsers { "https" } else { "http" };
         format!("{scheme}://{}", host.unwrap_or("localhost"))
@@ -256,7 +256,7 @@ pub(crate) async fn link(
     Ok(Json(LoginLink { link: store.link_for(name, &url).await?, expires_in: LINK_SECONDS }))
 }
 
-/// Parses rights apart from the rest of a body, so that the error can say which right is wrong.
+/// Parses the rights in a request. They are parsed separately from the JSON, so that the error can name the wrong one.
 fn grants(rights: &[String]) -> Result<Vec<Grant>, Problem> {
     Ok(rights.iter().map(|right| right.parse()).collect::<Result<_, _>>()?)
 }

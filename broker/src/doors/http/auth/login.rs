@@ -1,4 +1,4 @@
-//! Logs people in, with a password or a link. The credential is in the body, so these routes need no other.
+//! Logs people in, with a password or a link. The credential is in the body, so no header or cookie is needed.
 //!
 //! Every login returns an access token. A browser also gets a session, whose token is in a cookie that scripts cannot
 //! read.

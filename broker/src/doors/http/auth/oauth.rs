@@ -50,7 +50,7 @@ pub(crate) async fn token(
         all.find(|(found, _)| *found == name).map(|(_, value)| decoded(value))
     };
     let (key, is_basic) = match Authorization::of(&headers) {
-        // Unlike in plain Basic, the two parts are encoded as in a form (section 2.3.1).
+        // Unlike plain HTTP Basic, OAuth URL-encodes the id and the secret (RFC 6749, section 2.3.1).
         Ok(Some(Authorization::Basic { id, secret })) => {
             (Some((decoded(&id), decoded(&secret))), true)
         }
@@ -81,7 +81,7 @@ fn refusal(denial: Denial, is_basic: bool) -> Response {
     }
     let mut answer = error("invalid_client", &denial.into());
     if is_basic {
-        // Section 5.2 demands the scheme that the client has used.
+        // RFC 6749, section 5.2, requires `WWW-Authenticate` to name the scheme that the client has used.
         let scheme = HeaderValue::from_static("Basic realm=\"aklight\"");
         answer.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
     }

@@ -22,10 +22,11 @@ const SERIES_BYTES_MAX: usize = 16 << 20;
 /// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
 const AHEAD_MS_MAX: u64 = 86_400_000;
 
-/// How far in the future the total of a delta series may be dated. Later totals get later times, which queries miss.
+/// How far the timestamp of a running total of deltas may be ahead of the broker's clock. Each total is dated after the
+/// previous one, so one timestamp far in the future would hide all following totals from queries.
 const DELTA_AHEAD_MS_MAX: u64 = 10_000;
 
-/// The interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
+/// The sampling interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
 const INTERVAL_MS_FIRST: u64 = 60_000;
 
 /// The longest sampling interval. A longer gap between two samples counts as a pause of the sender.
@@ -35,7 +36,7 @@ const INTERVAL_MS_MAX: u64 = 300_000;
 /// has up to ten requests in flight.
 const DELTAS_KEPT: usize = 12;
 
-/// The number of refused metrics that an answer names for each reason, and the maximum length of each name.
+/// An answer lists at most `NAMED_MAX` refused metrics per reason. Each name is cut to `NAME_CHARS_MAX` characters.
 const NAMED_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 200;
 
@@ -70,11 +71,11 @@ struct Stored {
 #[derive(Clone, Copy)]
 pub(super) struct Point {
     pub(super) ts_ms: u64,
-    /// `None` says that the series has ended.
+    /// The sample's value, or `None` to mark the end of the series.
     pub(super) value: Option<f64>,
     /// The number of the point in the request. The samples of one histogram have the same number.
     pub(super) number: usize,
-    /// If the value is a delta: an id that is the same when the point is sent again.
+    /// Set if the value is a delta (a change since the previous point). This id detects a delta that is sent twice.
     pub(super) delta: Option<u32>,
 }
 
@@ -102,7 +103,7 @@ impl Batch {
             let reason = "their time is missing, or over a day ahead of the broker's clock";
             self.refusals.add(reason, family.name, [point.number]);
         }
-        // The labels count towards the size limit even if the series is refused, because checking them takes the same
+        // The labels count towards the size limit even if the series is refused, because checking them still costs
         // time.
         self.bytes += labels.len();
         match Series::new(family, labels) {
@@ -161,7 +162,7 @@ impl Batch {
         self.series.retain(|points| !points.samples.is_empty());
     }
 
-    /// Removes each new series for whose topic `reason` returns a reason.
+    /// Calls `reason` with the topic of each new series. If it returns a text, the series is refused and removed.
     pub(super) fn refuse_new<'a>(&mut self, mut reason: impl FnMut(&str) -> Option<&'a String>) {
         self.series.retain(|points| {
             let topic = points.series.topic();
@@ -224,7 +225,7 @@ impl Points {
         }
     }
 
-    /// Keeps one sample for each time.
+    /// Keeps one sample for each timestamp. A further sample is dropped, and counts as refused if its value differs.
     fn refuse_conflicts(&mut self, refusals: &mut Refusals) {
         let (stored, mut kept) = (self.last.as_ref().map(|last| (last.ts_ms, last.value)), None);
         self.samples.retain(|point| {

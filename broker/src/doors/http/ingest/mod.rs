@@ -35,7 +35,7 @@ use batch::{Batch, Points, Refusals};
 /// The maximum number of requests that are decoded or stored at a time. Each may take some hundred megabytes.
 const REQUESTS_MAX: usize = 4;
 
-/// How long a request waits for its turn. Senders give up after ten seconds.
+/// How long a request waits while `REQUESTS_MAX` others are running. Senders give up after ten seconds.
 const TURN_WAIT: Duration = Duration::from_secs(3);
 
 /// The maximum size of a body after decompression. Ten thousand points take about a tenth of it.
@@ -45,13 +45,13 @@ const DECODED_BYTES_MAX: usize = 16 << 20;
 /// hundred bytes in memory.
 const FIELDS_MAX: usize = 1_000_000;
 
-/// prost refuses messages that are nested more deeply.
+/// The nesting depth up to which fields are counted. The decoder (prost) refuses messages that are nested more deeply.
 const NESTING_MAX: usize = 100;
 
 /// The records of a request are stored in parts of about this size, so that other clients are served between them.
 const PART_BYTES: usize = 4 << 20;
 
-/// The state that all senders share.
+/// The limits and locks that all OTLP and remote write requests share.
 pub(super) struct Ingest {
     turns: Arc<Semaphore>,
     /// The lock that is held while new series are counted and stored. It covers only this broker, so brokers that
@@ -199,8 +199,8 @@ fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {
     M::decode(bytes).map_err(|error| Problem::nonsense(error.to_string()))
 }
 
-/// Returns an upper bound for the number of messages and strings. The encoding does not distinguish the two, so the
-/// content of a string may be counted as nested fields.
+/// Returns an upper bound for the number of messages and strings in Protocol Buffers data. The encoding does not
+/// distinguish the two, so the content of a string may be counted as nested fields.
 fn fields(mut bytes: &[u8], depth: usize) -> usize {
     let mut count = 0;
     while depth > 0

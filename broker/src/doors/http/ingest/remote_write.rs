@@ -21,7 +21,7 @@ const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 #[derive(Message)]
 struct WriteRequest {
-    /// Each is a [`TimeSeries`].
+    /// The series, not decoded yet. Each holds a [`TimeSeries`] as Protocol Buffers.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     series: Vec<Bytes>,
 }

@@ -46,7 +46,7 @@ pub(crate) async fn accept(listener: &mut TcpListener, places: &Arc<Places>) -> 
     // evicted, or if too many evicted connections are still closing.
     let place = places.wait(peer.ip()).await;
     place.serve(false);
-    // Without this, an event could wait until the client has acknowledged the one before it.
+    // Without `TCP_NODELAY`, a server-sent event could be held back until TCP has acknowledged the previous one.
     let _ = socket.set_nodelay(true);
     // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
     // a quarter of an hour. If the option cannot be set, that default applies.
@@ -125,13 +125,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
         written
     }
 
-    /// Without this, hyper would copy each answer into a buffer that keeps its largest size until the connection ends.
+    /// Always true. Otherwise hyper would copy each answer into a buffer, which does not shrink until the connection
+    /// ends.
     fn is_write_vectored(&self) -> bool {
         true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // With TLS, a flush and a shutdown also wait for a client that does not read.
+        // The time limit is checked here too. With TLS, a flush or a shutdown can block if the client does not read.
         self.check(context)?;
         Pin::new(&mut self.socket).poll_flush(context)
     }

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 
 use crate::doors::http::problem::Problem;
 
-/// The maximum number of messages in one request. The same number can be received at once.
+/// The maximum number of messages that one request may send. It equals the number that a worker may receive at once.
 const MESSAGES_MAX: usize = RECEIVE_MAX as usize;
 
 /// How the data of a message, its key or group, and the values of its headers or attributes are written.
@@ -43,7 +43,8 @@ impl Encoding {
         *self == Self::Text
     }
 
-    /// Writes a part of the message for which [`Self::of`] has returned this encoding.
+    /// Converts one part of a message, such as its key, to text. `self` must be the result of [`Self::of`] for that
+    /// message.
     pub(super) fn show(self, bytes: &[u8]) -> Cow<'_, str> {
         match self {
             Self::Text => String::from_utf8_lossy(bytes),

@@ -23,11 +23,12 @@ use serde_json::Value;
 use super::content::Encoding;
 use crate::doors::shared::{BatchLines, SharedLines};
 
-/// One read of the log produces about this many bytes of events, for all partitions together. A client that stops
-/// reading leaves no more than that in the broker's memory, besides one long record of each partition.
+/// One read of the log produces about this many bytes of events, for all partitions together. If a client stops
+/// reading, the broker holds at most this much for it, plus one long record for each partition.
 const READ_BYTES: usize = 32 << 10;
 
-/// A shared line of at least this length is not copied. A shorter one is: that is cheaper, and lets its batch be freed.
+/// A line from `SharedLines` is sent without copying if it has at least this many bytes. Shorter lines are copied,
+/// because that is cheaper and does not keep the lines of the whole batch in memory.
 const LONG_LINE_BYTES: usize = 8 << 10;
 
 #[derive(Serialize)]
@@ -94,7 +95,7 @@ impl Events {
         self.pieces.pop_front().or_else(last)
     }
 
-    /// Adds an event that is not a record.
+    /// Adds a status event, such as `alive` or `gap`, that carries no record.
     pub(super) fn say(&mut self, name: &str, data: &Value) {
         self.put_id();
         let _ = write!(self.last, "event: {name}\ndata: {data}\n\n");
@@ -129,15 +130,15 @@ impl Events {
         self.rooms.fill(share);
     }
 
-    /// Moves the positions past the records that a complete read has skipped.
+    /// Updates the positions after a successful read of the log, so that they also pass the records of other topics.
     pub(super) fn end_read(&mut self, live: &Live) {
         for (position, partition) in self.positions.iter_mut().zip(0..) {
             *position = live.next(PartitionId(partition));
         }
     }
 
-    /// Adds the wanted records of a batch while there is room. Returns their number, and the offset at which the next
-    /// read must continue.
+    /// Adds an event for each subscribed record of a batch, until the partition's byte budget in `rooms` is used up.
+    /// Returns their number, and the offset at which the next read must continue.
     pub(super) fn take(
         &mut self,
         due: &Due<'_>,
@@ -151,7 +152,8 @@ impl Events {
             let wanted = std::str::from_utf8(topic).ok().filter(|topic| due.is_wanted(topic));
             Some(wanted.map(|name| (topic, store.deleted_before(name, partition).max(due.from))))
         };
-        // The lines are looked up for the first wanted record, so a batch that no stream wants is never encoded.
+        // `lines` is filled only when the first wanted record is found. So a batch that no stream wants is never
+        // encoded.
         let (mut records, mut lines) = (batch.stored_records(), None);
         let (mut sent, mut next) = (0, base);
         while self.rooms[at] > 0

@@ -45,8 +45,9 @@ use crate::doors::shared::{SharedLines, Subscriber};
 /// How long a stream may be silent before it sends `alive`. Proxies often close a connection after 30 s of silence.
 const ALIVE_EVERY: Duration = Duration::from_secs(15);
 
-/// The number of streams that may wait for a thread at the same time. One record can wake thousands of streams, and
-/// other tasks must not wait behind all of them. A stream that gets its turn late sends more events with one write.
+/// The maximum number of streams that may be in tokio's run queue at the same time. One record can wake thousands of
+/// streams, and other tasks must not wait behind all of them. A stream that gets its turn late sends more events with
+/// one write.
 const READY_MAX: usize = 32;
 
 /// What all event streams share.
@@ -152,7 +153,7 @@ struct Streaming {
     events: Events,
     shared: Shared,
     _counted: Subscriber,
-    /// Whether more records can be read at once.
+    /// Whether the log has more records that can be read without waiting.
     has_more: bool,
     has_ended: bool,
 }
@@ -201,7 +202,8 @@ impl Streaming {
                 }
                 self.has_more = pushed.more;
             }
-            // The error is not reported here. The next wait ends the stream, and writes an audit log entry.
+            // The caller's credential was revoked. The next call of `Following::wait` notices that, ends the stream,
+            // and writes an audit log entry.
             Err(StoreError::Denied(_)) => {}
             Err(error) => self.cut(&error.to_string()),
         }

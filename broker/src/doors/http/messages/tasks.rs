@@ -234,7 +234,8 @@ pub(crate) struct ReceiptPath {
     receipt: Receipt,
 }
 
-/// Replies to a request with one receipt. `effects` is the store's answer.
+/// Builds the reply to a request that finishes, returns or holds a message. `effects` is the store's answer, and is
+/// `[true]` if the receipt was valid. `done` is the verb for the reply, such as "finished".
 fn outcome(effects: &[bool], receipt: Receipt, done: &str) -> Result<Json<Done>, Problem> {
     if effects == [true] {
         return Ok(Done::json(format!("{done}: {receipt}")));

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// The maximum length of a duration. `humantime` panics for some longer texts, which overflow its seconds.
+/// The maximum length of the text of a duration, in bytes. Some longer texts make `humantime` overflow and panic.
 const DURATION_BYTES_MAX: usize = 20;
 
 #[derive(Deserialize, ToSchema)]

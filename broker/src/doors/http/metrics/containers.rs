@@ -1,6 +1,6 @@
 //! Writes the newest values of containers as Prometheus text.
 //!
-//! `families` has the names.
+//! The names and the labels of the metrics are defined in the module `families`.
 //!
 //! A container is left out if it was removed, or if a user has hidden its machine (`POST /api/forget`). A
 //! value is left out if its newest sample is older than a minute and also older than three measuring
@@ -29,14 +29,16 @@ const UNREAD_US: u64 = 3600 * 1_000_000;
 /// The topics of the containers' samples.
 pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
 
-/// The newest records of one container by their source, each with the time at which it was received.
+/// The newest records of one container. The key is the kind of record, such as `cpu` or `info`. The value is the time
+/// at which the record was received, and its payload.
 type Container = BTreeMap<String, (u64, Vec<u8>)>;
 
 /// Returns the newest metrics of the containers that the caller may read, in the Prometheus text format.
 pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreError> {
     let now_us = store.now_us();
     let rights = store.caller().rights()?;
-    // A caller that may read only the samples gets them without the labels from `info/`. That is not a refusal.
+    // Topics that the caller may not read are skipped without an error. So a caller that may read only the samples gets
+    // them without the labels from `info/`.
     let find = |pattern| match readable(&rights, pattern) {
         Some(pattern) => store.newest(&[pattern]),
         None => Ok(Vec::new()),

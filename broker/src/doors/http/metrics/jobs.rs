@@ -66,7 +66,7 @@ pub(super) fn text(store: &Access) -> Result<String, StoreError> {
         store.show(&store.newest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
             lease = serde_json::from_slice::<Lease>(record.payload).ok();
         })?;
-        // A broker on which jobs were never used does not report a missing server.
+        // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
             put_server(&mut all, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
         }
@@ -76,14 +76,14 @@ pub(super) fn text(store: &Access) -> Result<String, StoreError> {
 
 fn put_job(all: &mut Exposition, record: &Record<'_>) {
     let status = serde_json::from_slice::<Status>(record.payload).ok();
-    // The name comes from the topic, so that no payload can repeat the series of another job.
+    // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
     let labels = Labels::default().with("job_name", name);
     for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
         all.put(STATE, &labels.clone().with("state", state.as_str()), Some(value));
     }
-    // A sum of floats cannot overflow, whatever the record says.
+    // The counts are added as floats, because huge counts in a record could overflow an integer sum.
     let sum = |of: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + of(it) as f64);
     all.put(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     all.put(FINISHED, &labels, Some(sum(|stage| stage.done)));
@@ -98,7 +98,7 @@ fn put_server(all: &mut Exposition, lease: Option<Lease>) {
     all.put(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
     let Some(lease) = lease else { return };
     all.put(QUERIES, &Labels::default(), Some(lease.queries as f64));
-    // A series must not appear twice, so only the last worker of a name is reported.
+    // A series must not appear twice, so only the last worker is reported if several have the same name.
     let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
     for (name, worker) in workers {
         let labels = Labels::default().with("worker", name);

@@ -28,14 +28,15 @@ pub(super) const ALERTS: &str = "ALERTS";
 /// The states of an alert that have a series.
 const STATES: [&str; 2] = ["firing", "pending"];
 
-/// The label `job` of containers. Their `instance` is their producer.
+/// The value of the label `job` in all series of containers. Their label `instance` names the producer.
 const CONTAINERS_JOB: &str = "containers";
 
-/// The assumed intervals of a sample that states no interval, and of `info` records. Source: MONITORING.md.
+/// The measuring intervals that are assumed if a record has no field `interval_ms`. The first is for samples, and the
+/// second for `info` records. Source: MONITORING.md.
 const INTERVAL_MS: f64 = 1_000.0;
 const INFO_INTERVAL_MS: f64 = 60_000.0;
 
-/// The maximum difference between a sender's clock and the broker's that a query allows for.
+/// A query assumes that the clocks of a sender and of the broker differ by at most this much.
 pub(super) const SKEW_MS_MAX: i64 = 86_400_000;
 
 /// `BYTES_MAX` limits the memory of the labels that one selector finds. It is enough for 100,000 series with ten labels
@@ -75,7 +76,8 @@ pub(super) enum Origin {
     Plain,
     /// The sample is computed as the `Row` describes. The second field is the container's newest `info` record.
     Container(&'static Row, Rc<Value>),
-    /// The sample is 1 if the alert is in this state. Otherwise the series has ended.
+    /// The field names a state, such as `firing`. The sample is 1 if the alert is in that state. Otherwise the sample
+    /// marks the end of the series.
     Alert(&'static str),
 }
 
@@ -92,7 +94,7 @@ impl Origin {
         let ms = number(payload, "ts")
             .map_or((time_us / 1000).cast_signed(), |ms| ms.clamp(0.0, 1e15) as i64);
         let value = match self {
-            // People and scripts may send a number alone.
+            // The payload may also be a bare number instead of a JSON object, for example from a user's script.
             Self::Plain => {
                 series::value(payload).or_else(|| serde_json::from_slice(payload).ok().map(Some))?
             }
@@ -104,7 +106,8 @@ impl Origin {
         Some(value.map_or(Sample::end(ms), |value| Sample::new(ms, value)))
     }
 
-    /// Returns the number by which the field `value` is divided, if the series is made of that field.
+    /// Returns the divisor that converts a record's field `value` into a sample. Returns `None` if the samples are not
+    /// taken from that field.
     pub(super) fn divisor(&self) -> Option<f64> {
         match self {
             Self::Plain => Some(1.0),

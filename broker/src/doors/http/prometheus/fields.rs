@@ -79,7 +79,7 @@ fn seconds(text: &str) -> Option<i64> {
         .map(|it| (it * 1000.0).round() as i64)
 }
 
-/// Defines a type that only describes parameters.
+/// Defines a struct that only documents request parameters for OpenAPI. `Fields` does the actual parsing.
 macro_rules! described {
     ($name:ident { $($fields:tt)* }) => {
         #[derive(IntoParams, ToSchema)]

@@ -7,11 +7,11 @@
 //! alerts ─▶ the newest records of alerts and consumers
 //! ```
 //!
-//! Nothing is kept in memory between requests: the newest record of each topic is the index of labels. A caller sees
+//! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A caller sees
 //! the series whose topics it may read.
 
-/// Defines the two handlers of a route: GET with the parameters in the address, and POST with them in a form. Both call
-/// `$answer`, which returns the JSON of `data`.
+/// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
+/// call `$answer`, which writes the field `data` of the JSON reply.
 macro_rules! endpoint {
     ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $answer:ident $(, $name:literal)?) => {
         $(#[$doc])*
@@ -59,7 +59,8 @@ use super::problem::Problem;
 use super::{Shared, Visitor, body};
 use fields::Fields;
 
-/// The maximum time of a request in seconds. It is Grafana's default. Only two requests read at a time.
+/// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only two
+/// requests may read the log at a time.
 const SECONDS_MAX: u64 = 30;
 
 /// The time at which a request is given up.
@@ -110,7 +111,7 @@ struct Failure {
     error: String,
 }
 
-/// A request with its parameters, from the path, the address and the form.
+/// A request with its parameters, collected from the path, the query string and the form in the body.
 pub(crate) struct Request {
     api: Api,
     store: Access,

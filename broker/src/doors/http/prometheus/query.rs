@@ -11,7 +11,7 @@ use super::fields::{Fields, Instant, Range, required};
 use super::put;
 use super::samples::Log;
 
-/// The release of Prometheus whose answers AKLight gives. Grafana chooses its requests by it.
+/// The Prometheus version that AKLight reports and imitates. Grafana uses it to decide which requests to send.
 const PROMETHEUS: &str = "2.42.0";
 
 const THINNED: &str = "This range has many samples or is older than the retention, so it was computed from some of the samples or from hourly values.";

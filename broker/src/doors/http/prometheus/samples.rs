@@ -48,10 +48,10 @@ const SILENCE_MS_MIN: i64 = 10_000;
 
 const HOUR_MS: u32 = 3_600_000;
 
-/// The topics that may have further samples for a query.
+/// The topics that must be read further, because no sample after the query's last step was found in them yet.
 type Open<'a> = HashSet<&'a str, RandomState>;
 
-/// The log as a source for one query.
+/// Supplies the PromQL evaluator with samples from the log, for one query.
 pub(super) struct Log<'a> {
     deadline: Deadline<'a>,
     /// The number of samples that may still be read.
@@ -68,7 +68,7 @@ struct Group<'a, 'log> {
     /// For each topic, the indexes of its series in `found`.
     places: HashMap<&'a str, Vec<usize>, RandomState>,
     samples: Vec<Vec<Sample>>,
-    /// If it is not 0, only the last sample of each stretch of this length is kept.
+    /// Thins out the samples: only the last one in each interval of this length is kept. 0 keeps all samples.
     spacing_ms: i64,
 }
 
@@ -191,7 +191,8 @@ impl<'a, 'log> Group<'a, 'log> {
         });
     }
 
-    /// Adds a record's samples from between `from_ms` and the last step. Returns whether it is after the last step.
+    /// Adds the samples of a record, if they were measured between `from_ms` and the query's last step. Returns whether
+    /// they were measured after the last step.
     fn take(&mut self, record: &Record<'_>, from_ms: i64) -> bool {
         let (last_ms, mut is_later) = (self.selection.steps.last_ms(), false);
         let stretch = |sample: &Sample| (last_ms - sample.ms).checked_div(self.spacing_ms);
@@ -218,8 +219,8 @@ impl<'a, 'log> Group<'a, 'log> {
         is_later
     }
 
-    /// Reads the records that were received in `span`. Removes the topics from `open` that have a record after the last
-    /// step. Returns whether the budget of `spans` was enough.
+    /// Reads the records that were received in `span`. A topic is removed from `open` once it has a sample after the
+    /// query's last step. Returns false if the byte budget of `spans` ran out before the end of `span`.
     fn read_span(
         &mut self,
         spans: &mut Spans<'_>,
@@ -343,7 +344,8 @@ impl<'a, 'log> Group<'a, 'log> {
         if self.log.room == 0 { Err(too_much()) } else { Ok(()) }
     }
 
-    /// Reads all changes of alerts, and repeats each state at the steps for which it lasts.
+    /// Returns the samples of alerts. An alert has a record only when its state changes, so each state is repeated at
+    /// every step of the query until the next change.
     fn read_alerts(mut self) -> Result<Vec<Vec<Sample>>, Error> {
         let Selection { steps, from_ms, .. } = *self.selection;
         let mut spans = self.spans(&self.topics(), BYTES_MAX)?;
@@ -368,7 +370,8 @@ impl<'a, 'log> Group<'a, 'log> {
     }
 }
 
-/// Returns the time between two moments at which the log is read. Steps fall on moments where that is possible.
+/// Returns the time between two moments at which the log is sampled. It is chosen to divide the query's step, or to be
+/// a multiple of it, so that moments and steps coincide.
 fn spacing_ms(steps: Steps, span_ms: i64) -> i64 {
     let least_ms = span_ms / MOMENTS_MAX + 1;
     match steps.every_ms() {

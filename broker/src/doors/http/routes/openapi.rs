@@ -28,7 +28,8 @@ the page are available under every name.
 
 Errors have the form of RFC 9457, unless a route implements a protocol that has its own form.";
 
-/// The headings of `/docs`, in their order. Each has the first levels of the paths that are listed under it.
+/// The headings of `/docs`, in their order. A route is listed under the heading whose list contains the first segment
+/// of the route's path.
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Topics and queues", &["messages"]),
     ("Monitoring", &["api", "metrics", "v1"]),
@@ -106,7 +107,7 @@ fn complete(operation: &mut Value, route: &Route) {
     }
 }
 
-/// Returns the errors that a route can have whatever its handler does: each status with its meaning.
+/// Returns the status and the meaning of each error that a route can return independently of its handler.
 fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)> {
     let forbidden = match route.needs {
         Needs::Nothing => None,
@@ -140,7 +141,8 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
     errors.chain(forbidden.map(|meaning| ("403", meaning))).collect()
 }
 
-/// Returns the credentials that `credential` reads. A route that needs a credential accepts each of them.
+/// Describes for OpenAPI the kinds of credentials that the module `credential` reads. A route that needs a credential
+/// accepts any of them.
 fn security_schemes() -> Value {
     json!({
         "bearer": {

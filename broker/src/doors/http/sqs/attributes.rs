@@ -1,8 +1,9 @@
 //! The attributes of a message: their rules, their MD5, and the record headers that store them.
 //!
-//! An attribute is a header with the same name and value, so the other doors see it. A header is an attribute of the
-//! type `String`, or `Binary` if it is not UTF-8. Other types are listed in one more header, `sqs:types`, as a JSON
-//! object. The name of an attribute cannot contain `:`, so it never collides with the headers that begin with `sqs:`.
+//! An attribute is stored as a header with the same name and value, so clients of other protocols see it. By default, a
+//! header is read as an attribute of the type `String`, or `Binary` if it is not UTF-8. Other types are listed in one
+//! more header, `sqs:types`, as a JSON object. The name of an attribute cannot contain `:`, so it never collides with
+//! the headers that begin with `sqs:`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -47,7 +48,7 @@ pub(super) struct Given {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Attributes<'a>(BTreeMap<&'a str, Attribute<'a>>);
 
-/// The value is UTF-8 unless the type is binary.
+/// The data type and the value of one attribute. The value is UTF-8 unless the type is binary.
 #[derive(Debug, PartialEq, Eq)]
 struct Attribute<'a> {
     kind: Cow<'a, str>,

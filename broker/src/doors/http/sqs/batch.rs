@@ -21,7 +21,8 @@ pub(super) struct Batch<T> {
     pub(super) entries: Vec<T>,
 }
 
-/// The number of entries at which parsing stops. An empty entry takes three bytes in a request and far more in memory.
+/// Parsing fails if a batch has more entries than this. The limit bounds memory: an empty entry takes only three bytes
+/// in a request, but far more once it is parsed.
 const PARSED_MAX: usize = 1000;
 
 fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
@@ -104,7 +105,8 @@ impl<'a, T: Serialize> Results<'a, T> {
         self.successful.push(result);
     }
 
-    /// Adds an entry that is invalid. A broker error instead fails the whole request, so that SDKs retry it.
+    /// Reports that the client's entry is invalid. This is not used for errors of the broker. Those fail the whole
+    /// request, so that SDKs retry it.
     pub(super) fn fail(&mut self, id: &'a str, fault: Fault) {
         let (code, message) = (fault.code.query_name(), fault.text);
         self.failed.push(Failed { id, sender_fault: true, code, message });

@@ -19,7 +19,7 @@ const REGION_DEFAULT: &str = "us-east-1";
 /// The JSON that an action returns, or its error.
 pub(super) type SqsResult = Result<Bytes, Fault>;
 
-/// A request that was admitted.
+/// An SQS request whose client has passed authentication, with the state that its action needs.
 pub(super) struct Call<'a> {
     pub(super) access: Access,
     pub(super) headers: &'a HeaderMap,
@@ -60,8 +60,8 @@ impl<'a> Call<'a> {
         Ok((queue, settings))
     }
 
-    /// Like [`Self::existing`], but checks the right to write first. A refusal then names `write`, which a sender
-    /// needs, and not `work`.
+    /// Like [`Self::existing`], but checks the right to write first. So the error tells a sender that it lacks the
+    /// right `write`, instead of the right `work`.
     pub(super) async fn writable(&self, url: &str) -> Result<(Queue, Arc<Settings>), Fault> {
         self.access.check_writing(&self.queue(url)?.name().topic())?;
         self.existing(url).await
@@ -81,7 +81,8 @@ impl<'a> Call<'a> {
         format!("{scheme}://{host}/{ACCOUNT}/{name}")
     }
 
-    /// Returns the ARN of a queue. All regions have the same queues, so the region is the one that the client signed.
+    /// Returns the ARN of a queue. All regions have the same queues, so the region is copied from the signature of the
+    /// request.
     pub(super) fn arn(&self, name: &str) -> String {
         let scope =
             self.header(header::AUTHORIZATION).and_then(|all| all.split_once("Credential="));

@@ -59,14 +59,14 @@ impl Entry<'_> {
     }
 }
 
-/// `DeleteMessage`
+/// Answers `DeleteMessage`, which removes a received message from its queue.
 pub(super) async fn delete(call: &Call<'_>) -> SqsResult {
     let entry: Entry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
     if queue.done(&[receipt]).await? == [true] { nothing() } else { Err(not_deleted()) }
 }
 
-/// `DeleteMessageBatch`
+/// Answers `DeleteMessageBatch`, which removes several received messages from their queue.
 pub(super) async fn delete_batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Entry<'_>> = call.read()?;
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
@@ -78,7 +78,7 @@ pub(super) async fn delete_batch(call: &Call<'_>) -> SqsResult {
     results.reply()
 }
 
-/// `ChangeMessageVisibility`
+/// Answers `ChangeMessageVisibility`, which sets how long a received message stays hidden from other workers.
 pub(super) async fn hold(call: &Call<'_>) -> SqsResult {
     let entry: Entry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
@@ -86,7 +86,7 @@ pub(super) async fn hold(call: &Call<'_>) -> SqsResult {
     if held == [true] { nothing() } else { Err(not_held()) }
 }
 
-/// `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
+/// Answers `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
 pub(super) async fn hold_batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Entry<'_>> = call.read()?;
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;

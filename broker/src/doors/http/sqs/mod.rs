@@ -40,7 +40,7 @@ use call::Call;
 use fault::{Code, Fault};
 use queues::Purges;
 
-/// The maximum length of a body without messages. It is twice the size of a queue's labels.
+/// The maximum length of the body of a request that sends no messages. It is twice the size limit of a queue's labels.
 const PARAMETERS_BYTES_MAX: usize = 64 << 10;
 
 const TARGET: HeaderName = HeaderName::from_static("x-amz-target");

@@ -1,7 +1,8 @@
 //! Move tasks, which bring the messages of a dead-letter queue back.
 //!
-//! A task is a redrive of the store. It marks all waiting messages at once, so it has no rate and cannot be cancelled.
-//! The source queue remembers its last task in a label. That task is running while messages of the queue are moving.
+//! A task calls the store's `redrive`, which marks all waiting messages at once. So a task has no rate limit and cannot
+//! be cancelled. The source queue remembers its last task in a label. That task is reported as running while the queue
+//! has moving messages.
 
 use aklight_common::queue::{QueueName, QueueView, Settings};
 use aklight_store::StoreError;
@@ -21,7 +22,7 @@ struct Request {
     destination_arn: Option<String>,
 }
 
-/// A task as its label stores it.
+/// A move task. It is stored as JSON in a label of the source queue.
 #[derive(Serialize, Deserialize)]
 struct Task {
     started_ms: u64,
@@ -35,7 +36,7 @@ impl Task {
     }
 }
 
-/// `StartMessageMoveTask`
+/// Answers `StartMessageMoveTask`, which moves the waiting messages of a dead-letter queue back, or to another queue.
 pub(super) async fn start(call: &Call<'_>) -> SqsResult {
     let Request { source_arn, destination_arn } = call.read()?;
     let source = call.access.queue(find(call, "SourceArn", &source_arn).await?.name);
@@ -50,7 +51,7 @@ pub(super) async fn start(call: &Call<'_>) -> SqsResult {
         Ok(())
     };
     let mut remembered = source.configure(remember).await;
-    // A leader that was slow to answer is asked once more.
+    // Saving the task is retried once if the leader of the queue's partition was unavailable or did not answer in time.
     if matches!(remembered, Err(StoreError::Unavailable(_) | StoreError::Unknown(_))) {
         remembered = source.configure(remember).await;
     }
@@ -61,7 +62,7 @@ pub(super) async fn start(call: &Call<'_>) -> SqsResult {
     reply(&json!({"TaskHandle": task.handle(source.name())}))
 }
 
-/// `ListMessageMoveTasks`
+/// Answers `ListMessageMoveTasks`, which shows the progress of move tasks. Only the last task of a queue is known.
 pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let source = find(call, "SourceArn", &call.read::<Request>()?.source_arn).await?;
     let task = source.settings.labels.get(LABEL).and_then(|json| serde_json::from_str(json).ok());

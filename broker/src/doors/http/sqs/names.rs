@@ -25,7 +25,7 @@ pub(super) fn is_fifo(name: &QueueName) -> bool {
     name.as_str().ends_with(FIFO)
 }
 
-/// Whether a text has only letters, digits, `-` and `_`, and is as long as a queue's name may be.
+/// Whether a text has only letters, digits, `-` and `_`, and has a length that is valid for a queue's name.
 pub(super) fn is_word(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
@@ -51,8 +51,8 @@ pub(super) fn in_arn(arn: &str) -> Option<QueueName> {
     arn.strip_prefix("arn:")?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// The id of a message as a UUID of version 8 (RFC 9562), which some libraries parse. It begins with a checksum of the
-/// queue's name, because the store's ids are unique only within a partition.
+/// The id of a message, formatted as a UUID of version 8 (RFC 9562) because some client libraries parse it as one. It
+/// begins with a checksum of the queue's name, because the store's ids are unique only within a partition.
 pub(super) struct MessageId<'a>(pub(super) &'a QueueName, pub(super) u64);
 
 impl fmt::Display for MessageId<'_> {

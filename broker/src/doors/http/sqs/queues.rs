@@ -44,7 +44,7 @@ struct Create {
     tags: Pairs,
 }
 
-/// `CreateQueue`. For a queue that exists, it succeeds if the queue has the attributes that the request names.
+/// Answers `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
 pub(super) async fn create(call: &Call<'_>) -> SqsResult {
     let Create { queue_name, attributes, tags } = call.read()?;
     let queue = call.access.queue(names::for_new_queue(&queue_name)?);
@@ -93,7 +93,7 @@ struct Change {
     attributes: Pairs,
 }
 
-/// `SetQueueAttributes`
+/// Answers `SetQueueAttributes`, which changes a queue's settings.
 pub(super) async fn change(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, attributes } = call.read()?;
     let (queue, _) = call.existing(&queue_url).await?;
@@ -114,7 +114,7 @@ struct Describe {
     attribute_names: Vec<String>,
 }
 
-/// `GetQueueAttributes`
+/// Answers `GetQueueAttributes`, which returns a queue's settings and its numbers of messages.
 pub(super) async fn describe(call: &Call<'_>) -> SqsResult {
     let Describe { queue_url, attribute_names: wanted } = call.read()?;
     let mut all = settings::describe(&call.view(&queue_url).await?, |name| call.arn(name));
@@ -135,7 +135,7 @@ struct Find {
     owner: Option<String>,
 }
 
-/// `GetQueueUrl`
+/// Answers `GetQueueUrl`, which looks up a queue by its name.
 pub(super) async fn find(call: &Call<'_>) -> SqsResult {
     let Find { name, owner } = call.read()?;
     if owner.is_some_and(|owner| owner != names::ACCOUNT) {
@@ -144,7 +144,7 @@ pub(super) async fn find(call: &Call<'_>) -> SqsResult {
     reply(&json!({"QueueUrl": call.url(&call.view(&name).await?.name)}))
 }
 
-/// `DeleteQueue`
+/// Answers `DeleteQueue`, which deletes a queue with all its messages.
 pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> SqsResult {
     let queue = call.queue(&call.read::<OfQueue>()?.queue_url)?;
     queue.delete().await?;
@@ -152,7 +152,7 @@ pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> SqsResult {
     nothing()
 }
 
-/// `PurgeQueue`
+/// Answers `PurgeQueue`, which deletes all messages of a queue.
 pub(super) async fn purge(call: &Call<'_>, purges: &Purges) -> SqsResult {
     let (queue, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
     let (name, now_us) = (queue.name(), call.access.now_us());
@@ -178,14 +178,14 @@ struct List {
     next_token: String,
 }
 
-/// `ListQueues`
+/// Answers `ListQueues`, which returns one page of the URLs of the queues.
 pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let (urls, next) = page(call, |_| true).await?;
     // Amazon SQS leaves an empty list out.
     if urls.is_empty() { nothing() } else { reply_with_token(json!({"QueueUrls": urls}), next) }
 }
 
-/// `ListDeadLetterSourceQueues`
+/// Answers `ListDeadLetterSourceQueues`, which lists the queues that send their dead letters to a given queue.
 pub(super) async fn list_sources(call: &Call<'_>) -> SqsResult {
     let (dead, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
     let is_source =

@@ -1,4 +1,4 @@
-//! `ReceiveMessage`.
+//! Answers the SQS action `ReceiveMessage`, which hands messages of a queue to a worker.
 //!
 //! The body of an SQS message is text, but other doors accept any bytes. A payload that is not UTF-8 is sent in Base64,
 //! and the message then has the attribute `aklight.encoding`, whether or not the client asked for it.
@@ -19,7 +19,8 @@ use super::fault::{Fault, within};
 use super::names::{self, Handle, MessageId};
 use super::settings::{self, HOLD_SECONDS, WAIT_SECONDS};
 
-/// The maximum number of attribute names in a request. They stay in memory while it waits, and slow down matching.
+/// The maximum number of attribute names in a request. The names stay in memory while the request waits, and each is
+/// compared with the attributes of every message.
 const NAMES_MAX: usize = 100;
 
 #[derive(Deserialize)]
@@ -34,7 +35,7 @@ struct Receive<'a> {
     message_attribute_names: Vec<String>,
     #[serde(default)]
     message_system_attribute_names: Vec<String>,
-    /// The older name of the previous parameter.
+    /// The older name of `MessageSystemAttributeNames`. The two lists are merged.
     #[serde(default)]
     attribute_names: Vec<String>,
 }

@@ -31,7 +31,7 @@ const ID_BYTES_MAX: usize = 128;
 /// The maximum length of a trace header, which does not count towards the message size. About 100 bytes is usual.
 const TRACE_BYTES_MAX: usize = 4096;
 
-/// A message as a client sends it. A single message has a URL, and an entry of a batch has an id.
+/// A message as a client sends it. `SendMessage` sets `queue_url`, and an entry of `SendMessageBatch` sets `id`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Draft<'a> {
@@ -73,7 +73,7 @@ struct Sent<'a> {
     sequence_number: Option<String>,
 }
 
-/// `SendMessage`
+/// Answers `SendMessage`, which adds one message to a queue.
 pub(super) async fn one(call: &Call<'_>) -> SqsResult {
     let draft: Draft<'_> = call.read()?;
     if draft.queue_url.is_empty() {
@@ -85,7 +85,7 @@ pub(super) async fn one(call: &Call<'_>) -> SqsResult {
     reply(&store(&queue, &[ready]).await?.next())
 }
 
-/// `SendMessageBatch`
+/// Answers `SendMessageBatch`, which adds several messages to a queue and reports a result for each.
 pub(super) async fn batch(call: &Call<'_>) -> SqsResult {
     let batch: Batch<Draft<'_>> = call.read()?;
     batch.check("SendMessageBatch", |draft| &draft.id)?;
@@ -191,7 +191,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns the checksum of the system attributes.
+    /// Adds the message's trace header to `extras`, if it has one. Returns the checksum of the system attributes.
     fn write_trace(&self, extras: &mut ExtrasBuf) -> Result<Option<Checksum>, Fault> {
         let system = Attributes::check(&self.message_system_attributes)?;
         match (self.message_system_attributes.len(), system.text(TRACE_NAME)) {

@@ -59,7 +59,7 @@ pub(super) fn message_bytes_max(settings: &Settings) -> u32 {
     number(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
 }
 
-/// Returns how long a request waits for a message if it names no time.
+/// Returns how long `ReceiveMessage` waits for a message if the request does not set `WaitTimeSeconds`.
 pub(super) fn wait_seconds(settings: &Settings) -> u32 {
     number(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
 }

@@ -26,7 +26,7 @@ struct Change {
     tag_keys: Vec<String>,
 }
 
-/// `TagQueue`
+/// Answers `TagQueue`, which adds tags to a queue or replaces their values.
 pub(super) async fn add(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, tags, .. } = call.read()?;
     let queue = call.queue(&queue_url)?;
@@ -37,7 +37,7 @@ pub(super) async fn add(call: &Call<'_>) -> SqsResult {
     nothing()
 }
 
-/// `UntagQueue`
+/// Answers `UntagQueue`, which removes tags from a queue.
 pub(super) async fn remove(call: &Call<'_>) -> SqsResult {
     let Change { queue_url, tag_keys, .. } = call.read()?;
     let queue = call.queue(&queue_url)?;
@@ -54,7 +54,7 @@ pub(super) async fn remove(call: &Call<'_>) -> SqsResult {
     nothing()
 }
 
-/// `ListQueueTags`
+/// Answers `ListQueueTags`, which returns all tags of a queue.
 pub(super) async fn list(call: &Call<'_>) -> SqsResult {
     let view = call.view(&call.read::<OfQueue>()?.queue_url).await?;
     let tags: Pairs = of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();

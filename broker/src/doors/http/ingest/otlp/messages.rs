@@ -12,10 +12,10 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-/// The temporality of a point that holds only the change since the previous one.
+/// The value of `aggregation_temporality` if each data point holds only the change since the previous point.
 pub const DELTA: i32 = 1;
 
-/// The flag of a point that says that its series has ended.
+/// The bit in a data point's `flags` that marks the end of its series.
 pub const NO_RECORDED_VALUE: u32 = 1;
 
 #[derive(Message, Deserialize)]
@@ -44,7 +44,7 @@ pub struct Resource {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ScopeMetrics {
-    /// Each is a [`Metric`], in the encoding of the request.
+    /// The metrics, not decoded yet. Each holds a [`Metric`] as JSON or Protocol Buffers, like the request itself.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     #[serde(deserialize_with = "objects")]
     pub metrics: Vec<Bytes>,
@@ -223,7 +223,7 @@ pub struct KeyValue {
     pub value: Option<AnyValue>,
 }
 
-/// Maps and bytes are not read, so such an attribute is left out.
+/// The value of an attribute. Maps and byte strings are not decoded, so attributes of these types are left out.
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AnyValue {
@@ -272,7 +272,7 @@ pub struct Status {
     pub message: String,
 }
 
-/// A number with or without quotes.
+/// A JSON number that may also be written as a string, as in `"42"`.
 struct Number<T>(T);
 
 impl<'de, T: FromStr> Deserialize<'de> for Number<T> {
@@ -296,7 +296,8 @@ fn numbers<'de, D: Deserializer<'de>, T: FromStr>(json: D) -> Result<Vec<T>, D::
     Ok(Vec::<Number<T>>::deserialize(json)?.into_iter().map(|Number(number)| number).collect())
 }
 
-/// The text of a JSON object. Other values are refused at once, because the limit on fields does not count them.
+/// The unparsed text of a JSON object. Other JSON values are refused at once, because they could bypass `FIELDS_MAX`,
+/// which counts only objects and arrays.
 struct Object(Bytes);
 
 impl<'de> Deserialize<'de> for Object {

@@ -26,8 +26,8 @@ use crate::doors::http::problem::Problem;
 /// The attributes of a resource that become `job` and `instance`.
 const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
 
-/// The attributes that make up `instance` if the resource has no id. A collector reports on many containers of one
-/// host.
+/// The attributes that make up the label `instance` if the resource has no `service.instance.id`. The host name alone
+/// is not enough, because an OpenTelemetry collector reports on many containers of one host.
 const PLACE: [&str; 6] = [
     "host.name",
     "k8s.namespace.name",
@@ -43,7 +43,7 @@ const POWERS: RangeInclusive<i32> = -10..=30;
 
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
-/// Adds the points of one resource.
+/// Adds the data points of one OTLP resource, such as a service instance, to the batch.
 struct Writer<'a> {
     batch: &'a mut Batch,
     job: String,
@@ -135,8 +135,8 @@ impl Writer<'_> {
             Metric { summary: Some(_), .. } => Kind::Summary,
             _ => Kind::Gauge,
         };
-        // The unit 1 of a sum is dropped. A sum that can decrease becomes a gauge, and a gauge with that unit would be
-        // named as a ratio.
+        // The unit "1" is dropped from sums. A sum that can decrease becomes a gauge, and a gauge with that unit would
+        // wrongly get the suffix `_ratio`.
         let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
         let (name, unit) = names::of(&metric.name, unit, kind);
         let family = Family { name: &name, kind, unit: &unit };
