@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use crate::RetryArgs;
 use crate::alerts::dead::{DeadLetter, DeadLetters};
 use crate::alerts::what;
-use crate::alerts::{Alert, Memory, Notice, store};
+use crate::alerts::{Alert, Destination, Memory, Notice, store};
 use crate::notify::ChannelArgs;
 use crate::notify::carrier::Carrier;
 use crate::notify::figures::moment;
@@ -170,6 +170,17 @@ fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
     left
 }
 
+/// Returns the service that delivers a message for `wanted`, and the recipient that gets it. If a webhook is no longer
+/// set up, the first webhook gets its messages, as in a running consumer.
+fn route<'a>(carriers: &'a [Carrier], wanted: &Destination) -> Option<(&'a Carrier, Destination)> {
+    let own = carriers.iter().find(|carrier| carrier.destinations().contains(wanted));
+    let carrier = own.or_else(|| carriers.iter().find(|it| it.channel() == wanted.channel()))?;
+    match carrier {
+        Carrier::Webhook(_) => Some((carrier, carrier.destinations().pop()?)),
+        Carrier::Twilio(_) | Carrier::Email(_) => Some((carrier, wanted.clone())),
+    }
+}
+
 /// Sends the undelivered messages `letters` again. Messages that fail again are appended to `dead`.
 /// Returns the number of messages that failed.
 ///
@@ -189,13 +200,14 @@ pub async fn send_again(
         let to = letter.notice.destination.shown();
         let shown = what(&letter.notice.alert);
         let channel = letter.notice.destination.channel();
-        let Some(carrier) = carriers.iter().find(|carrier| carrier.channel() == channel) else {
+        let Some((carrier, destination)) = route(carriers, &letter.notice.destination) else {
             failed += 1;
             anstream::println!("kept, {to}: {shown}: {} is not set up", channel.as_str());
             dead.append(letter)?;
             continue;
         };
-        let notice = Notice { sid: None, ..letter.notice.clone() };
+        let to = destination.shown();
+        let notice = Notice { sid: None, destination, ..letter.notice.clone() };
         let order = Order { notice, maybe_sent: true };
         let reason = send(order, &letter.consumer, carrier, &patience, &clock).await?;
         match reason {
@@ -213,7 +225,6 @@ pub async fn send_again(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alerts::Destination;
     use crate::alerts::memory::Standing;
     use crate::rules::machine::{Phase, TopicState};
 

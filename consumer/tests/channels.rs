@@ -8,11 +8,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
+use aklight_consumer::alerts::dead::{DeadLetter, DeadLetters};
 use aklight_consumer::alerts::{Alert, Destination, Notice};
 use aklight_consumer::notify::carrier::Carrier;
 use aklight_consumer::notify::email::EmailArgs;
 use aklight_consumer::notify::sender::{Event, Order, Patience, Sender};
 use aklight_consumer::notify::webhook::WebhookArgs;
+use aklight_consumer::retry::send_again;
 use aklight_consumer::rules::Kind;
 use mail::{MailServer, Manners};
 use serde_json::Value;
@@ -156,6 +158,25 @@ async fn each_of_several_webhooks_is_sent_what_its_service_wants() {
     assert_eq!(requests[1].headers["authorization"], "Bearer T");
     assert_eq!((requests[1].url.query(), &body(1)["msgtype"]), (None, &"m.text".into()));
     assert_eq!(body(2)["state"], "firing");
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
+    let (server, folder) = (hook(vec![]).await, tempfile::tempdir().expect("a folder"));
+    let carriers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
+    // The last webhook is no longer set up, so the first one takes its place.
+    let letters = ["127.0.0.1 2", "127.0.0.1", "gone.example"].map(|to| DeadLetter {
+        at: "2026-11-21T02:52:07Z".to_owned(),
+        consumer: "c1".to_owned(),
+        reason: "503".to_owned(),
+        notice: notice(7, Destination::Webhook { to: to.to_owned() }),
+    });
+    let dead = DeadLetters::of(folder.path());
+    let failed = send_again(&letters, &carriers, patience(), &dead, SystemClock::shared()).await;
+    assert_eq!(failed.expect("sent"), 0);
+    let requests = requests(&server).await;
+    let paths: Vec<_> = requests.iter().map(|request| request.url.path()).collect();
+    assert_eq!(paths, ["/second", "/first", "/first"]);
 }
 
 #[tokio::test]

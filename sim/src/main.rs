@@ -142,7 +142,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let mut seeds = Vec::new();
     // A seed that has failed is repeated only in the kind of run in which it failed.
-    if args.plant.is_none() && !args.syncs_later && !args.alone {
+    if args.plant.is_none() && !args.syncs_later && !args.alone && !args.doors {
         seeds.extend(regressions(args.queues));
     }
     match &args.seeds {

@@ -159,6 +159,16 @@ impl Deed {
         record.to_string()
     }
 
+    /// Returns the words for the action in an error message.
+    pub fn verb(self) -> &'static str {
+        match self {
+            Self::Acknowledge => "acknowledge",
+            Self::Mute => "mute",
+            Self::Unmute => "unmute",
+            Self::AddRule => "add the rule",
+        }
+    }
+
     /// Returns the text that confirms the action to the user after the broker has stored it.
     pub fn done(self) -> &'static str {
         match self {

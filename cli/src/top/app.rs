@@ -208,7 +208,7 @@ impl App {
             BrokerAnswer::Time(broker_ms) => self.compare(broker_ms),
             BrokerAnswer::Acted(deed, about) => self.say(format!("{} {about}", deed.done()), false),
             BrokerAnswer::Failed(Ask::Act(deed, about, _), error) => {
-                self.say(format!("not {} {about}: {error}", deed.done()), true);
+                self.say(format!("cannot {} {about}: {error}", deed.verb()), true);
             }
             // The failure is not shown to the user, because the screen's header already shows that the connection is
             // lost. No retry is needed either, because these requests are sent regularly anyway.

@@ -181,7 +181,7 @@ impl ProducerLink {
     /// Changes the producer id under which records are sent. Call it only when no record is unanswered.
     ///
     /// # Errors
-    /// When `id` is not a valid id.
+    /// When `id` is not a valid id, or the broker has not yet confirmed the previous id.
     pub fn rename(&mut self, id: &str) -> Result<(), String> {
         self.pipeline.rename(id, self.clock.monotonic_ms())
     }

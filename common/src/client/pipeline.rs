@@ -236,6 +236,9 @@ impl Pipeline {
     /// Changes the producer id. All records must have been answered before this call.
     pub(crate) fn rename(&mut self, id: &str, now_ms: u64) -> Result<(), String> {
         debug_assert!(self.records.is_empty(), "an answer would be for the id before");
+        if !matches!(self.phase, Phase::Offline | Phase::Ready) {
+            return Err("the broker has not yet answered the last registration".to_owned());
+        }
         id.clone_into(&mut self.config.id);
         if self.phase == Phase::Ready {
             self.register(now_ms)?;
@@ -521,6 +524,17 @@ mod tests {
         assert!(LoginError::is_reason(&reason), "{reason}");
         pipeline.disconnected();
         assert_eq!((pipeline.unanswered(), pipeline.take_answers().len()), (2, 0));
+    }
+
+    #[test]
+    fn the_id_is_not_changed_while_a_registration_is_unanswered() {
+        let mut pipeline = sent(0);
+        pipeline.rename("second", 0).expect("a good id");
+        assert!(pipeline.rename("third", 0).is_err());
+        pipeline.received(b"OK\n", 0).expect("registered");
+        pipeline.out().clear();
+        pipeline.rename("third", 0).expect("a good id");
+        assert!(pipeline.out().starts_with(b"REGISTER_PRODUCER|third"));
     }
 
     #[test]
