@@ -129,7 +129,9 @@ impl Caller {
         }
         let directory = self.known.view().directory()?.clone();
         if [ROOT, ANYBODY].contains(&name.as_str()) || directory.account(&name).is_some() {
-            return Err(Denial::Conflict(format!("the name {name} is taken by a user or a key")));
+            return Err(Denial::Conflict(format!(
+                "the name {name} is taken by a user or a key: choose another name"
+            )));
         }
         if directory.accounts().len() >= ACCOUNTS_MAX {
             let text = format!("a cluster has at most {ACCOUNTS_MAX} users and keys: delete one");

@@ -324,8 +324,8 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     };
     let signed = "Authorization: AWS4-HMAC-SHA256 x\r\n";
     let _known: Vec<_> = (0..9).map(|_| begin(&site.root())).collect();
-    let _strangers: Vec<_> = (0..8).map(|_| begin(signed)).collect();
-    // The ninth waits in vain. The broker reads its body only to discard it.
+    let _strangers: Vec<_> = (0..4).map(|_| begin(signed)).collect();
+    // The fifth waits in vain. The broker reads its body only to discard it.
     let refused = begin(signed).skip(1).map(|line| line.expect("read"));
     let head: Vec<_> = refused.take_while(|line| !line.is_empty()).collect();
     assert!(head[0].contains("503") && head.contains(&"retry-after: 1".to_owned()), "{head:?}");

@@ -14,13 +14,20 @@ use crate::topic::{TopicError, check_levels, has_c1};
 pub enum PatternError {
     /// An error that would make a topic invalid too.
     #[error("a pattern is a topic with wildcards: {0}")]
-    Levels(#[from] TopicError),
+    Levels(TopicError),
     /// A wildcard is only part of a level, as in `a+/b` or `a#`.
     #[error("'+' and '#' stand for whole levels: write metrics/+/cpu or metrics/#")]
     NotAlone,
     /// `#` is not the last level, as in `a/#/b`.
     #[error("'#' must be the last level of a pattern")]
     HashNotLast,
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<TopicError> for PatternError {
+    fn from(error: TopicError) -> Self {
+        Self::Levels(error)
+    }
 }
 
 /// A checked pattern. Cloning shares the text.

@@ -42,7 +42,7 @@ const STAGE_CONSUMERS: u8 = 0;
 const STAGE_PRODUCERS: u8 = 1;
 const STAGE_BROKERS: u8 = 2;
 
-/// The maximum number of jobs workers (`--workers`). Each one can use all processors of the machine.
+/// The upper limit of `--workers`. It is low, because each worker can use all processors of the machine.
 const WORKERS_MAX: i64 = 32;
 
 /// The arguments of `aklight up`.

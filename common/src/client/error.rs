@@ -42,7 +42,7 @@ pub enum ClientError {
     },
     /// The broker refused the request.
     #[error("refused: {0}")]
-    Refused(#[from] WireError),
+    Refused(WireError),
     /// The program at this address does not speak the protocol.
     #[error("{broker} does not answer as an AKLight broker ({what}): is the port right?")]
     NotABroker {
@@ -51,6 +51,13 @@ pub enum ClientError {
         /// The unexpected reply that came from this address.
         what: String,
     },
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<WireError> for ClientError {
+    fn from(error: WireError) -> Self {
+        Self::Refused(error)
+    }
 }
 
 impl ClientError {
@@ -70,5 +77,19 @@ impl ClientError {
 
     pub(crate) fn no_reply(broker: &str, error: &NoReply) -> Self {
         Self::unexpected(broker, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error;
+
+    use super::*;
+    use crate::wire::ErrorCode;
+
+    #[test]
+    fn a_refusal_is_reported_once() {
+        let error = ClientError::from(ErrorCode::Forbidden.with("ask for the right"));
+        assert!(error.to_string().contains("ask for the right") && error.source().is_none());
     }
 }

@@ -35,10 +35,17 @@ pub enum JournalError {
     Pattern(#[from] PatternError),
     /// A payload cannot be encoded or decoded.
     #[error("a record about a job is not valid: {0}")]
-    Json(#[from] serde_json::Error),
+    Json(serde_json::Error),
     /// A record that a job needs is no longer in the log.
     #[error("retention has deleted a record of {0} that this job needs: run the job again")]
     Gone(String),
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<serde_json::Error> for JournalError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Json(error)
+    }
 }
 
 type Result<T> = std::result::Result<T, JournalError>;

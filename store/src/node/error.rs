@@ -37,7 +37,7 @@ pub enum NodeError {
     Group(#[from] GroupError),
     /// The metadata cannot be written.
     #[error("the metadata cannot be written: {0}")]
-    Metadata(#[from] SessionError),
+    Metadata(SessionError),
     /// The cluster has other brokers, but `--peers` is missing.
     #[error(
         "broker {broker} shares its cluster with brokers {others}, and cannot reach them without --peers: start it with --peers ID@HOST:PORT,… for all brokers, including itself"
@@ -58,6 +58,13 @@ pub enum NodeError {
         /// The value of `--partitions`.
         given: u32,
     },
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<SessionError> for NodeError {
+    fn from(error: SessionError) -> Self {
+        Self::Metadata(error)
+    }
 }
 
 fn reason(error: &OpenError) -> String {

@@ -90,8 +90,8 @@ impl Group {
         let requests = bodies.scan((), move |(), body| {
             // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
-            // when there is room. A follower may use half of the disk's reserve. Otherwise it would refuse the state
-            // changes of queues, and workers could not empty a queue when the disks of all brokers fill together.
+            // when there is room. Brokers keep some disk space free, and a follower may use half of that reserve.
+            // Finishing a message of a queue writes an entry, and workers must be able to do that on full disks.
             let bytes = body.len() as u64;
             if let Err(full) = group.log.check_room(bytes)
                 && !full.leaves_of_reserve(50, bytes)

@@ -65,8 +65,8 @@ pub(super) const SHORT_BODY_BYTES: u64 = 8 << 10;
 const LONG_BODIES_MAX: usize = 96;
 
 /// The maximum number of long bodies from connections that have not shown a valid credential yet. The body of a signed
-/// request must be read before its signature can be checked. So anybody can fill these slots, with at most 25 MiB.
-const UNPROVEN_BODIES_MAX: usize = 8;
+/// request must be read before its signature can be checked. So anybody can fill these slots, with at most 13 MiB.
+const UNPROVEN_BODIES_MAX: usize = 4;
 
 /// The time that a client gets to send a long body before its slot may be given to another client.
 const LONG_BODY_MIN: Duration = Duration::from_secs(5);

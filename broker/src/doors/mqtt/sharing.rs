@@ -124,7 +124,8 @@ impl Membership {
         self.is_due = true;
     }
 
-    /// Brings the group up to date. Returns the records that are newly assigned to this member.
+    /// Updates the members of the shared subscription, and assigns records to them.
+    /// Returns the records that are newly assigned to this member.
     pub(super) async fn step(
         &mut self,
         (common, access): (&Common, &Access),

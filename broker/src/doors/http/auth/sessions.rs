@@ -20,7 +20,7 @@ pub(crate) struct Me {
     rights: Vec<Grant>,
     /// True for root, and on an open broker.
     unlimited: bool,
-    /// Whether the broker is open.
+    /// Whether the broker serves clients without a login.
     open: bool,
     /// Whether the broker was started with `--insecure`.
     insecure: bool,
