@@ -74,7 +74,7 @@ async fn of_this_machine(addresses: &[String]) -> Option<Login> {
 }
 
 /// Searches the default data folders of `broker`, `serve` and `up`, in this order, and returns each readable secret
-/// with its path. Fails if there is none. The error then names each file that was tried.
+/// with its path. If no file is found, the error names each file that was tried.
 pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
     let up = folder_in("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
     let folders = [

@@ -47,7 +47,7 @@ pub struct BrokerView {
     pub voter: bool,
     /// The size of the broker's records on disk in bytes, if the broker has reported it.
     pub disk_bytes: Option<u64>,
-    /// The fault that was injected into the broker for testing. `None` if there is none, or the broker does not reply.
+    /// The fault that a test injected into the broker. `None` if the broker has no fault or does not reply.
     pub fault: Option<String>,
 }
 
