@@ -98,7 +98,11 @@ fn converse(
                 talk.say("504 5.5.2 Helo command rejected: need fully-qualified hostname")?;
             }
             "EHLO" | "HELO" if wants_tls => talk.say("250-mail.test\r\n250 STARTTLS")?,
-            "EHLO" | "HELO" => talk.say("250 mail.test")?,
+            "EHLO" | "HELO" => talk.say("250-mail.test\r\n250 AUTH PLAIN")?,
+            "AUTH" => {
+                envelope = format!("{envelope}{line}\n");
+                talk.say("235 logged in")?;
+            }
             "STAR" => {
                 talk.say("220 go on")?;
                 let Line::StartTls(config) = &manners.line else { return None };

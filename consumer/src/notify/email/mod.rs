@@ -3,10 +3,10 @@
 //! The mails are separate because nobody would get a shared mail if the server refused one of its
 //! recipients.
 //!
-//! The server's address defines how the connection is protected. `smtps://` is TLS from the beginning. `smtp://` with
-//! `?tls=required` is STARTTLS (with `opportunistic`, only if the server supports it). `smtp://` alone is not
-//! protected. The certificate must be signed by an authority that the machine trusts, or by one in the file that
-//! `SSL_CERT_FILE` names.
+//! The server's address defines how the connection is protected. `smtps://` is TLS from the beginning. `smtp://` with a
+//! password or with `?tls=required` is STARTTLS. With `?tls=opportunistic`, STARTTLS is used only if the server offers
+//! it, which is the only way to send a password in clear text. `smtp://` alone is not protected. The certificate must be
+//! signed by an authority that the machine trusts, or by one in the file that `SSL_CERT_FILE` names.
 //!
 //! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its
 //! answer was lost, the mail is sent again. Delivery is therefore at least once, but mail programs show
@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
+use lettre::transport::smtp::SMTP_PORT;
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 
@@ -53,8 +54,8 @@ const SLOWER: u32 = 6;
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "E-mail")]
 pub struct EmailArgs {
-    /// The mail server: smtps://user:password@host (TLS), smtp://…?tls=required (STARTTLS), or smtp://host (neither);
-    /// e-mail is off if this and the addresses are not set
+    /// The mail server: smtps://user:password@host (TLS), smtp://user:password@host:587 (STARTTLS), or smtp://host
+    /// (neither); e-mail is off if this and the addresses are not set
     #[arg(long, env = "AKLIGHT_SMTP_URL", value_name = "URL", hide_env_values = true)]
     pub smtp_url: Option<Secret>,
     /// A file that holds the mail server's address; takes precedence over --smtp-url
@@ -88,9 +89,14 @@ pub enum EmailError {
     },
     /// The value is not a server's address. It is not shown, because it contains a password.
     #[error(
-        "AKLIGHT_SMTP_URL is not a mail server's address: write smtps://user:password@host, smtp://user:password@host?tls=required, or smtp://host"
+        "AKLIGHT_SMTP_URL is not a mail server's address: write smtps://user:password@host, smtp://user:password@host:587, or smtp://host"
     )]
     Url(#[source] lettre::transport::smtp::Error),
+    /// A character of the password ends the host, so a part of the password would be used as something else.
+    #[error(
+        "the password in AKLIGHT_SMTP_URL must be percent-encoded: write %2F for /, %3F for ? and %23 for #"
+    )]
+    Password,
     /// TLS cannot be set up, because there are no root certificates.
     #[error("cannot set up TLS for the mail server: {NO_ROOTS}")]
     Tls(#[source] lettre::transport::smtp::Error),
@@ -130,6 +136,7 @@ impl EmailArgs {
             return Err(EmailError::Missing(missing.join(" and ")));
         };
         let from = address("AKLIGHT_SMTP_FROM", &from)?;
+        let url = with_starttls(url)?;
         let mut transport = AsyncSmtpTransport::<Tokio1Executor>::from_url(&url)
             .map_err(|error| match error.is_tls() {
                 true => EmailError::Tls(error),
@@ -170,6 +177,24 @@ impl EmailArgs {
         }
         Ok(Some(greeting([&ClientId::default().to_string(), from.email.domain()])))
     }
+}
+
+/// Makes STARTTLS mandatory for an `smtp://` URL that has a password and no `tls` parameter. The mail library would send
+/// the password in clear text.
+fn with_starttls(text: String) -> Result<String, EmailError> {
+    // The mail library reports a URL that cannot be parsed.
+    let Ok(mut url) = reqwest::Url::parse(&text) else { return Ok(text) };
+    if [Some(url.path()), url.query(), url.fragment()].iter().flatten().any(|it| it.contains('@')) {
+        return Err(EmailError::Password);
+    }
+    let has_tls = url.scheme() != "smtp" || url.query_pairs().any(|(name, _)| name == "tls");
+    if url.password().is_some() && !has_tls {
+        // The parameter would otherwise change the default port to 587. A URL with a password has a host, so setting
+        // its port cannot fail.
+        let _ = url.set_port(url.port().or(Some(SMTP_PORT)));
+        url.query_pairs_mut().append_pair("tls", "required");
+    }
+    Ok(url.into())
 }
 
 /// Returns the name by which this client introduces itself to the mail server (EHLO). It is the first fully qualified
@@ -269,6 +294,17 @@ fn unsent(error: &lettre::transport::smtp::Error) -> Failure {
     let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
     let cause = error.status().map_or(cause.clone(), |code| format!("{code} {cause}"));
     if let Some(reason) = distrusted("the mail server", &cause) {
+        Failure::Permanent { reason }
+    } else if cause.contains("corrupt message") {
+        // This is how rustls reports a greeting in clear text.
+        let reason = format!(
+            "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
+        );
+        Failure::Permanent { reason }
+    } else if error.is_client() && cause.contains("STARTTLS") {
+        let reason = format!(
+            "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
+        );
         Failure::Permanent { reason }
     } else if error.is_client() {
         // A client error means that the mail server lacks a feature that the user's settings require.

@@ -90,8 +90,11 @@ impl WebhookArgs {
         let mut webhooks: Vec<Webhook> = Vec::new();
         for typed in urls.iter().flat_map(|urls| urls.reveal().split_whitespace()) {
             let (named, url) = match typed.split_once("+http") {
-                Some((name, _)) => (Some(name.to_owned()), &typed[name.len() + 1..]),
-                None => (given(&self.webhook_template), typed),
+                // A URL may contain `+http` itself. Its beginning must not become a file name, which errors show.
+                Some((name, _)) if !name.contains("://") => {
+                    (Some(name.to_owned()), &typed[name.len() + 1..])
+                }
+                _ => (given(&self.webhook_template), typed),
             };
             let url = Url::parse(url).map_err(|_| WebhookError::Url)?;
             if !matches!(url.scheme(), "http" | "https") {

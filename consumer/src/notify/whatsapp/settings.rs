@@ -86,9 +86,9 @@ pub enum SettingsError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The base URL is not an HTTP or HTTPS address.
-    #[error("TWILIO_BASE_URL is '{0}', which is not an http:// or https:// address")]
-    Url(String),
+    /// The base URL is not an HTTP or HTTPS address. It is not shown, because it may contain a password.
+    #[error("TWILIO_BASE_URL is not an http:// or https:// address")]
+    Url,
     /// The HTTP client cannot be created.
     #[error("cannot set up HTTPS: {NO_ROOTS}")]
     Http(#[source] reqwest::Error),
@@ -121,7 +121,7 @@ impl TwilioArgs {
         let base_url = given(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
         let url = reqwest::Url::parse(&base_url).ok();
         if !url.is_some_and(|url| matches!(url.scheme(), "http" | "https")) {
-            return Err(SettingsError::Url(base_url));
+            return Err(SettingsError::Url);
         }
         Ok(Some(Settings {
             account_sid,
