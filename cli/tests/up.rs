@@ -221,6 +221,58 @@ fn a_machine_is_watched_by_one_service_that_goes_on_after_a_kill() {
     assert!(kept("data") && kept("spool") && kept("offsets"));
 }
 
+/// The test only waits for the consumer's log, so the webhook need not exist.
+#[test]
+fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start() {
+    let dir = tempfile::tempdir().expect("a folder");
+    std::fs::write(dir.path().join("data"), "x").expect("written");
+    let port = free_port();
+    let mut command = aklight(&["serve"]);
+    command
+        .env("AKLIGHT_DIR", dir.path())
+        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+        .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/");
+    let mut serve = Running::start(command);
+    serve.wait_for(&["consumer ", "no broker answers"]);
+    std::fs::remove_file(dir.path().join("data")).expect("removed");
+    serve.wait_for(&["up ", "ready"]);
+    serve.wait_for(&["producer "]);
+    assert_eq!(children(serve.child.id()).len(), 3);
+}
+
+#[test]
+fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let rules = dir.path().join("own.toml");
+    let mut built_in = include_str!("../../config/rules.toml").split("[[rule]]");
+    let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
+    std::fs::write(&rules, format!("[[rule]]{}", rule.replace("for = ", "#"))).expect("written");
+    let port = free_ports(3);
+    let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
+    command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);
+    command.env("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
+    let mut up = Running::start(command);
+    up.wait_for(&["consumer1 | ", "following"]);
+    let brokers = children(up.child.id());
+    let signal = |port: u16, signal| {
+        let listens = |line: &str| line.contains(&format!("--listen=127.0.0.1:{port} "));
+        send(brokers.iter().find(|(_, line)| listens(line)).expect("a broker").0, signal);
+    };
+    signal(port + 2, Signal::SIGSTOP);
+    up.wait_for(&["THRESHOLD", "broker-down: broker 3 is dead"]);
+    let list = ["alerts", "list", &format!("--brokers=127.0.0.1:{port}")];
+    wait_until("the alert is listed", || stdout_of(&list).contains("broker-down"));
+    signal(port + 1, Signal::SIGSTOP);
+    up.wait_for(&["THRESHOLD", "majority-lost", "dead: broker 2, broker 3"]);
+    [port + 1, port + 2].into_iter().for_each(|port| signal(port, Signal::SIGCONT));
+    up.wait_for(&["RESOLVED", "majority-lost"]);
+    let fired = |rule: &str| {
+        up.seen.iter().filter(|line| line.contains("THRESHOLD") && line.contains(rule)).count()
+    };
+    assert_eq!((fired("majority-lost"), fired("alerting-down")), (1, 0), "{:#?}", up.seen);
+}
+
 #[test]
 fn nobody_outlives_up() {
     let dir = tempfile::tempdir().expect("a folder");

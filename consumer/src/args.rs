@@ -9,6 +9,7 @@ use aklight_common::settings::state_dir;
 
 use crate::notify::ChannelArgs;
 use crate::notify::console::Output;
+use crate::notify::heartbeat::HeartbeatArgs;
 
 /// The patterns of the topics that the consumer reads if the user names no others.
 const PATTERNS: &str = "metrics/docker/#,info/docker/#,events/docker/#,actions/alerts";
@@ -66,6 +67,12 @@ pub struct ConsumerArgs {
     /// Print every sample, not only alerts
     #[arg(long, env = "AKLIGHT_SAMPLES", value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue)]
     pub samples: bool,
+    /// How long no rule may be evaluated, for whatever reason, before every channel is notified; at least 10s
+    #[arg(long, env = "AKLIGHT_WATCHDOG_TIMEOUT", default_value = WATCHDOG_TIMEOUT, value_parser = watchdog_timeout, value_name = "DURATION")]
+    pub watchdog_timeout: Duration,
+    /// The outgoing heartbeat.
+    #[command(flatten)]
+    pub heartbeat: HeartbeatArgs,
     /// The key and the certificate authorities.
     #[command(flatten)]
     pub login: LoginArgs,
@@ -95,6 +102,22 @@ fn group_wait(text: &str) -> Result<Duration, String> {
         Ok(wait) if wait <= GROUP_WAIT_MAX => Ok(wait),
         Ok(_) => Err(format!("at most {}", humantime::format_duration(GROUP_WAIT_MAX))),
         Err(error) => Err(format!("{error}: write 5s or 1m")),
+    }
+}
+
+/// The default timeout of the watchdog. It is longer than a restart or an election, and leaves a minute for delivery if
+/// the notification is to arrive within three minutes.
+const WATCHDOG_TIMEOUT: &str = "2m";
+
+/// The shortest timeout of the watchdog. A system without samples shows progress only every 4 s.
+const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+/// Parses the watchdog's timeout. An empty value, which Docker Compose files may pass, means the default.
+fn watchdog_timeout(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(if text.is_empty() { WATCHDOG_TIMEOUT } else { text }) {
+        Ok(timeout) if timeout >= WATCHDOG_TIMEOUT_MIN => Ok(timeout),
+        Ok(_) => Err(format!("at least {}", humantime::format_duration(WATCHDOG_TIMEOUT_MIN))),
+        Err(error) => Err(format!("{error}: write 30s or 2m")),
     }
 }
 

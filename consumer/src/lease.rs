@@ -24,6 +24,13 @@
 //! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
 //! sequence number of its own turn. This number is above the sequence numbers of all deleted turns.
 //!
+//! A turn is also the proof that rules are evaluated, on which health checks and standby consumers rely. So it is not
+//! renewed until the consumer has been ready to evaluate since the previous turn (see [`Progress`]).
+//!
+//! A sequence number may be taken by a record that is not the next turn, because another client has used the producer
+//! id. The turns then continue under a new producer id, with the next *epoch* in its name. Every consumer finds the same
+//! number taken and chooses the same epoch, so the broker still stores only one of their turns.
+//!
 //! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
 //! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
 //!
@@ -33,15 +40,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Producer};
+use aklight_common::client::{
+    Backoff, Client, ClientConfig, ClientError, FetchRequest, Message, Producer,
+};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::wire::WireError;
+use aklight_common::wire::{ErrorCode, WireError};
 use aklight_common::{Offset, PartitionId, Pattern};
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
+use crate::watchdog::{Component, Progress};
 use crate::watching::Watching;
 
 /// How often the active consumer renews its lease. The lease is a record at the broker that says which of several
@@ -80,8 +90,14 @@ pub enum LeaseError {
     /// The broker answered with the lease record of an earlier attempt, so it is unknown which consumer is active.
     #[error("the broker does not know the newest turn yet")]
     Behind,
+    /// The sequence number belongs to a record that is not the next lease record.
+    #[error("another client has used the sequence number of the lease: changing the producer id")]
+    SequenceTaken,
+    /// The broker answers requests, but has not stored the lease record in time.
+    #[error("the broker answers but stores no records: is its disk full or failing?")]
+    NotStored,
     /// No answer came in time.
-    #[error("no answer within {} s", ATTEMPT_MAX.as_secs())]
+    #[error("no answer from a broker within {} s", ATTEMPT_MAX.as_secs())]
     Late,
 }
 
@@ -89,9 +105,14 @@ pub enum LeaseError {
 /// with the same id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Turn {
+    partition: PartitionId,
     offset: Offset,
     /// The sequence number with which the record was stored.
     sequence: u64,
+    /// How often the producer id of the lease records has been changed.
+    epoch: u64,
+    /// Whether the consumer had evaluated rules since its previous lease record.
+    evaluating: bool,
     instance: String,
     /// A number that identifies the attempt that stored this record. It distinguishes the lease records of
     /// one consumer from each other.
@@ -110,6 +131,8 @@ pub enum Step {
     },
     /// Another consumer of the same name is active.
     Others,
+    /// No other consumer is active, but this one is not ready to evaluate rules, so the lease was not renewed.
+    NotReady,
 }
 
 /// A lease that lets only one of several consumers with the same id be active at a time.
@@ -123,9 +146,17 @@ pub struct Lease {
     seen: Option<(Turn, u64)>,
     /// When this consumer last sent a record to become or remain active, by the monotonic clock.
     sent_ms: Option<u64>,
-    /// The client that sent this consumer's newest lease record. The client is reused, because it already knows the
+    /// The client that sent this consumer's newest lease record, with its epoch. It is reused, because it knows the
     /// next sequence number, and so that all lease records are sent over one connection.
-    producer: Option<Producer>,
+    producer: Option<(u64, Producer)>,
+    /// The last sequence number that was found taken, and the epoch in which it is.
+    taken: Option<(u64, u64)>,
+    /// Whether the current attempt waits for the broker to store a record.
+    is_storing: bool,
+    /// Whether this consumer has been ready to evaluate rules since its last lease record.
+    is_ready: bool,
+    /// Whether this consumer has evaluated rules since its last lease record.
+    has_evaluated: bool,
     /// This consumer's status, such as its rules and mutes. Each of its lease records includes the status.
     watching: watch::Receiver<Watching>,
 }
@@ -164,6 +195,10 @@ impl Lease {
             seen: None,
             sent_ms: None,
             producer: None,
+            taken: None,
+            is_storing: false,
+            is_ready: true,
+            has_evaluated: false,
             watching,
         })
     }
@@ -195,14 +230,24 @@ impl Lease {
     }
 
     async fn timed(&mut self, ending: bool) -> Result<Step, LeaseError> {
-        let attempt = tokio::time::timeout(ATTEMPT_MAX, self.attempt(ending));
-        attempt.await.unwrap_or(Err(LeaseError::Late))
+        self.is_storing = false;
+        let attempt = tokio::time::timeout(ATTEMPT_MAX, self.attempt(ending)).await;
+        let late = if self.is_storing { LeaseError::NotStored } else { LeaseError::Late };
+        let step = attempt.unwrap_or(Err(late));
+        if step.is_err() && !self.config.brokers.is_empty() {
+            // A broker that hangs or is cut off from the others would otherwise fail every attempt.
+            self.config.brokers.rotate_left(1);
+        }
+        step
     }
 
     async fn attempt(&mut self, ending: bool) -> Result<Step, LeaseError> {
         let mut client = Client::connect(self.config.clone()).await?;
+        // The next attempt begins with the broker that has answered, and does not wait for the others again.
+        let answered = self.config.brokers.iter().position(|broker| broker == client.broker());
+        self.config.brokers.rotate_left(answered.unwrap_or(0));
         let newest = client.last(&self.pattern).await?.pop();
-        let newest = newest.map(|message| turn(message.offset, &message.payload));
+        let newest = newest.as_ref().map(turn);
         let now_ms = self.clock.monotonic_ms();
         if self.seen.as_ref().map(|(turn, _)| turn) != newest.as_ref() {
             self.seen = newest.clone().map(|turn| (turn, now_ms));
@@ -216,16 +261,33 @@ impl Lease {
             && !turn.ended
         {
             let seen_for = Duration::from_millis(now_ms.saturating_sub(*since_ms));
-            if self.sent_ms.is_some() || seen_for < TAKEN_OVER_AFTER {
+            if self.sent_ms.take().is_some() || seen_for < TAKEN_OVER_AFTER {
                 return Ok(Step::Others);
             }
+        }
+        if !self.is_ready && !ending {
+            return Ok(Step::NotReady);
         }
         let sequence = match &newest {
             Some(turn) => turn.sequence.saturating_add(1),
             None => self.first_sequence(&mut client).await?,
         };
         let attempt = self.clock.wall_us();
-        let stored = self.store(&mut client, sequence, attempt, ending).await?;
+        let epoch = match self.taken {
+            Some((taken, epoch)) if taken == sequence => epoch.wrapping_add(1),
+            _ => newest.as_ref().map_or(0, |turn| turn.epoch),
+        };
+        let stored = self.store(&mut client, (sequence, epoch), attempt, ending).await?;
+        // A competitor's record would be newer than the one that both have read.
+        let is_older = |stored: &Turn| {
+            let is_before =
+                |it: &Turn| it.partition == stored.partition && stored.offset <= it.offset;
+            newest.as_ref().is_some_and(is_before)
+        };
+        let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
+            self.taken = Some((sequence, epoch));
+            return Err(LeaseError::SequenceTaken);
+        };
         if stored.instance != self.instance {
             debug!(instance = stored.instance, "another consumer of this name took the turn first");
             self.seen = Some((stored, self.clock.monotonic_ms()));
@@ -258,14 +320,14 @@ impl Lease {
 
     /// Tries to store a lease record that makes this consumer the active one. Returns the record that the broker has
     /// stored under `sequence`. If another consumer used this sequence number first, the result is that consumer's
-    /// record.
+    /// record. Returns `None` if the sequence number is used up and there is no lease record under it.
     async fn store(
         &mut self,
         client: &mut Client,
-        sequence: u64,
+        (sequence, epoch): (u64, u64),
         attempt: u64,
         ending: bool,
-    ) -> Result<Turn, LeaseError> {
+    ) -> Result<Option<Turn>, LeaseError> {
         let mut payload = json!({
             "ts": self.clock.wall_ms(),
             "value": u8::from(!ending),
@@ -273,6 +335,8 @@ impl Lease {
             "instance": self.instance,
             "attempt": attempt,
             "sequence": sequence,
+            "epoch": epoch,
+            "evaluating": self.has_evaluated,
             "state": if ending { "ended" } else { "working" },
         });
         if let (Some(payload), Ok(Value::Object(watching))) =
@@ -281,44 +345,67 @@ impl Lease {
             payload.extend(watching);
         }
         let payload = payload.to_string();
-        let open = || Producer::open(self.config.clone(), sequence, Arc::clone(&self.clock));
-        let kept = self.producer.take().filter(|kept| kept.next_sequence() == sequence);
-        let producer = kept.unwrap_or_else(open);
+        let mut config = self.config.clone();
+        if epoch > 0 {
+            config.id = format!("{}.{epoch}", config.id);
+        }
+        let producer = match self.producer.take() {
+            Some((of, kept)) if of == epoch && kept.next_sequence() == sequence => kept,
+            _ => Producer::open(config, sequence, Arc::clone(&self.clock)),
+        };
+        self.is_storing = true;
         let sent = producer.send(&self.topic, self.topic.as_bytes(), payload.as_bytes()).await;
-        let stored = sent.map_err(LeaseError::Refused)?;
+        self.is_storing = false;
+        let stored = match sent {
+            Err(error) if error.code == ErrorCode::BadSequence => return Ok(None),
+            sent => sent.map_err(LeaseError::Refused)?,
+        };
         // `producer` is saved for reuse only here, after the send has succeeded. After a failure or a timeout it is
         // dropped, so that it cannot resend an outdated lease record later.
-        self.producer = Some(producer);
+        self.producer = Some((epoch, producer));
         self.read(client, stored.partition, stored.offset).await
     }
 
+    /// Reads the lease record at `offset`. Returns `None` if that record belongs to another topic or was deleted.
     async fn read(
         &self,
         client: &mut Client,
         partition: PartitionId,
         offset: Offset,
-    ) -> Result<Turn, LeaseError> {
+    ) -> Result<Option<Turn>, LeaseError> {
         let (pattern, partition) = (self.pattern.clone(), Some(partition));
         // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
         // yet.
         let wait_ms = 2_000;
         let request = FetchRequest { pattern, offset, partition, max: 1, wait_ms };
-        let fetched = client.fetch(&request).await?;
-        let message = fetched.messages.into_iter().find(|message| message.offset == offset);
-        let message = message.ok_or(LeaseError::Unreadable(offset))?;
-        Ok(turn(offset, &message.payload))
+        let fetched = match client.fetch(&request).await {
+            Err(ClientError::Refused(error)) if error.code == ErrorCode::OffsetOutOfRange => {
+                return Ok(None);
+            }
+            fetched => fetched?,
+        };
+        let message = fetched.messages.iter().find(|message| message.offset == offset);
+        // A broker that has not read past the offset may simply lack the record, which may be a competitor's.
+        if message.is_none() && fetched.next.iter().all(|(_, next)| *next <= offset) {
+            return Err(LeaseError::Unreadable(offset));
+        }
+        Ok(message.map(turn))
     }
 }
 
 /// Parses a lease record, which is stored under `consumers/{id}`. A record that names no consumer process (`instance`)
 /// is treated as a released lease, so any consumer may take over.
-fn turn(offset: Offset, payload: &[u8]) -> Turn {
-    let record: Value = serde_json::from_slice(payload).unwrap_or_default();
+fn turn(message: &Message) -> Turn {
+    let Message { partition, offset, .. } = *message;
+    let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     let instance = record["instance"].as_str().unwrap_or_default().to_owned();
     let ended = instance.is_empty() || record["state"] == "ended";
     let attempt = record["attempt"].as_u64().unwrap_or_default();
-    let sequence = record["sequence"].as_u64().unwrap_or(offset.0 + 1);
-    Turn { offset, sequence, instance, attempt, ended }
+    let sequence = record["sequence"].as_u64().unwrap_or(u64::MAX).min(offset.0 + 1);
+    let epoch = record["epoch"].as_u64().unwrap_or_default();
+    // Earlier releases do not write this field.
+    let evaluating = !ended && record["evaluating"] != false;
+    Turn { partition, offset, sequence, epoch, evaluating, instance, attempt, ended }
 }
 
 /// Which of several consumers of the same name is active.
@@ -339,16 +426,25 @@ pub enum Turns {
 }
 
 /// Makes this consumer the active one as soon as no other is, and keeps it active until `stop` is signalled.
-pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: oneshot::Receiver<()>) {
+pub async fn keep(
+    mut lease: Lease,
+    turns: watch::Sender<Turns>,
+    progress: Progress,
+    mut stop: oneshot::Receiver<()>,
+) {
     let mut others = 0;
     let mut failing = false;
     // The last failed login that was logged, and the number of failed logins in a row.
     let (mut denied, mut denials) = (None, 0_u32);
     loop {
+        lease.is_ready = progress.ready_ms() >= lease.sent_ms;
+        lease.has_evaluated = lease.sent_ms.is_some() && progress.evaluated_ms() >= lease.sent_ms;
+        let seen_before = lease.seen.as_ref().map(|(turn, _)| turn.offset);
         let step = tokio::select! {
             step = lease.step() => step,
             _ = &mut stop => break,
         };
+        progress.set_error(Component::Lease, step.as_ref().err().map(ToString::to_string));
         if step.is_ok() {
             (failing, denied, denials) = (false, None, 0);
         }
@@ -360,9 +456,17 @@ pub async fn keep(mut lease: Lease, turns: watch::Sender<Turns>, mut stop: onesh
                 RENEW_EVERY
             }
             Ok(Step::Others) => {
+                // The first record that is read may be of any age, so only a later one shows progress.
+                if let (Some(before), Some((turn, _))) = (seen_before, &lease.seen)
+                    && turn.offset != before
+                    && turn.evaluating
+                {
+                    progress.mark_evaluated();
+                }
                 turns.send_replace(Turns::Others);
                 LOOK_EVERY
             }
+            Ok(Step::NotReady) => LOOK_EVERY,
             Err(LeaseError::Client(ClientError::Login { broker, error })) => {
                 if denied.as_ref() != Some(&error) {
                     warn!("waiting for this consumer's turn: {broker}: {error}; trying again");

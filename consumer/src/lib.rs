@@ -10,7 +10,7 @@
 //! [`rules`] judges samples, which means that it checks them against the rules. [`alerts`] keeps the state, and
 //! [`notify`] notifies people. [`engine`] connects the three, and [`run`](mod@run) provides sockets, signals and the
 //! time. [`alerts`] describes how alerts survive a crash without being lost or repeated. [`replay`] tries rules on
-//! stored records.
+//! stored records. [`watchdog`] notifies people when no rules are evaluated.
 
 pub mod alerts;
 mod args;
@@ -26,6 +26,7 @@ pub mod run;
 pub mod sample;
 mod setup;
 mod takeover;
+pub mod watchdog;
 pub mod watching;
 
 pub use args::{ConsumerArgs, RetryArgs};

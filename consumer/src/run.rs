@@ -5,24 +5,27 @@
 //! keep no state are always active.
 //!
 //! The tokio runtime has two workers, because the consumer's main loop may block on a disk or a stopped terminal, and
-//! alerts must still be sent meanwhile.
+//! alerts must still be sent meanwhile. The [`crate::watchdog`] has a thread of its own.
 
+mod activity;
+mod cluster;
 mod moments;
+mod process;
+mod signals;
 mod turns;
 
+use std::collections::VecDeque;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::{Client, ClientConfig, Subscription, SubscriptionEvent};
+use aklight_common::client::{BrokerInfo, Client, ClientConfig, Subscription, SubscriptionEvent};
 use aklight_common::clock::SharedClock;
 use aklight_common::private;
-use aklight_common::settings::EXIT_INTERRUPTED;
 use aklight_common::text::with_causes;
 use aklight_common::wire::{ErrorCode, WireError};
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
-use anyhow::{Context as _, bail};
-use tokio::signal::unix::{SignalKind, signal};
+use anyhow::bail;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
@@ -40,8 +43,12 @@ use crate::notify::console::Console;
 use crate::notify::sender::{Event, Sender};
 use crate::rules::Book;
 use crate::setup::{Setup, warn_of_channels_not_set_up};
+use crate::watchdog::Progress;
 use crate::watching::Watching;
+use activity::{Activity, send_heartbeats};
 use moments::Moments;
+pub use process::run;
+use signals::Signals;
 use turns::{Turn, turned};
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
@@ -58,29 +65,11 @@ const ANSWERS_GRACE: Duration = Duration::from_secs(2);
 /// How long the shutdown waits until the broker has confirmed the last acknowledgements.
 const CLOSE_GRACE: Duration = Duration::from_secs(4);
 
-/// Runs a consumer until SIGTERM or SIGINT.
-///
-/// # Errors
-/// When the consumer cannot start or continue. The error gives the reason and says what to do.
-pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
-    let setup = Setup::resolve(args)?;
-    private::keep();
-    let folder = &setup.args.offsets_dir;
-    private::close(folder, |name| store::is_ours(folder, name));
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("cannot start the runtime: are threads or file descriptors used up?")?;
-    let ended = runtime.block_on(setup.follow());
-    // Tasks that are still waiting, for example for name resolution, must not delay the exit.
-    runtime.shutdown_background();
-    ended
-}
-
 impl Setup {
-    async fn follow(self) -> anyhow::Result<ExitCode> {
-        let Self { args, config, rules, carriers, patience, clock } = self;
+    /// Runs the main loop until a signal or an error ends it. Every task that it has started then ends too.
+    async fn follow(self, signals: &mut Signals, progress: Progress) -> anyhow::Result<ExitCode> {
+        let Self { args, config, rules, carriers, heartbeat, patience, clock } = self;
+        private::close(&args.offsets_dir, |name| store::is_ours(&args.offsets_dir, name));
         let now_ms = clock.wall_ms();
         let (store, memory) = if args.persistent {
             let (store, memory) = Store::open(&args.offsets_dir, &args.id, now_ms)?;
@@ -116,7 +105,13 @@ impl Setup {
         // adds that prefix.
         let producer =
             ClientConfig { id: memory.producer.clone(), prefixes_id: true, ..config.clone() };
-        tokio::spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
+        let (brokers_in, brokers) = mpsc::channel(1);
+        tasks.spawn(cluster::poll(config.clone(), progress.clone(), brokers_in));
+        if let Some(heartbeat) = heartbeat {
+            tasks.spawn(send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock)));
+        }
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
         let dead = DeadLetters::of(&args.offsets_dir);
@@ -140,7 +135,7 @@ impl Setup {
                 let lease = Lease::new(&config, &args.id, &instance, Arc::clone(&clock), watching)?;
                 let (turns_in, turns) = watch::channel(Turns::Unknown);
                 let (stop, stopped) = oneshot::channel();
-                let keeper = tokio::spawn(keep(lease, turns_in, stopped));
+                let keeper = tokio::spawn(keep(lease, turns_in, progress.clone(), stopped));
                 Some(Turn { turns, stop, keeper, says })
             }
             false => {
@@ -158,7 +153,10 @@ impl Setup {
             turn,
             subscription: None,
             subscribed: Vec::new(),
-            held: None,
+            held: VecDeque::new(),
+            progress,
+            activity: Activity::default(),
+            brokers,
             connected: false,
             holding: false,
             others: 0,
@@ -169,7 +167,7 @@ impl Setup {
             announced,
             ticks: 0,
         };
-        shell.run(senders).await
+        shell.run(senders, signals).await
     }
 }
 
@@ -191,9 +189,12 @@ struct Shell {
     subscription: Option<Subscription>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
-    /// An event of the subscription that was put aside, because it arrived while the consumer could not
-    /// process records.
-    held: Option<SubscriptionEvent>,
+    /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
+    /// at most one record.
+    held: VecDeque<SubscriptionEvent>,
+    progress: Progress,
+    activity: Activity,
+    brokers: mpsc::Receiver<Vec<BrokerInfo>>,
     connected: bool,
     /// How many times this consumer has taken over from another consumer with the same id.
     others: u32,
@@ -211,16 +212,19 @@ struct Shell {
 }
 
 impl Shell {
-    async fn run(mut self, senders: JoinSet<()>) -> anyhow::Result<ExitCode> {
-        let mut hang_up = signal(SignalKind::hangup())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+    async fn run(
+        mut self,
+        senders: JoinSet<()>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<ExitCode> {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let code = loop {
             self.look_at_turn().await?;
+            let receives = !self.has_held_record();
             tokio::select! {
-                event = next(&mut self.held, &mut self.subscription), if self.holding => match event {
+                () = std::future::ready(()), if self.holding && !self.held.is_empty() => self.take_held().await?,
+                event = next(&mut self.subscription), if receives => match event {
                     Some(event) => self.take(event).await?,
                     None => bail!("the connection's task ended unexpectedly: this is a bug in the consumer, please report it"),
                 },
@@ -228,9 +232,11 @@ impl Shell {
                 _ = tick.tick() => self.on_tick(),
                 Some(event) = self.events.recv() => self.on_event(event),
                 Some(sequence) = self.announced.recv() => self.on_announced(sequence),
-                _ = hang_up.recv() => self.reload().await,
-                _ = terminate.recv() => break ExitCode::SUCCESS,
-                _ = interrupt.recv() => break ExitCode::from(EXIT_INTERRUPTED),
+                Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
+                code = signals.next() => match code {
+                    Some(code) => break code,
+                    None => self.reload().await,
+                },
             }
             if self.engine.is_urgent() {
                 self.take_waiting().await?;
@@ -245,10 +251,10 @@ impl Shell {
     /// is then written only a few times, and not once for each alert.
     async fn take_waiting(&mut self) -> anyhow::Result<()> {
         for _ in 0..BATCH_MAX {
-            if !self.holds() {
+            if !self.holds() || !self.held.is_empty() {
                 break;
             }
-            let next = next(&mut self.held, &mut self.subscription);
+            let next = next(&mut self.subscription);
             match tokio::time::timeout(Duration::ZERO, next).await {
                 Ok(Some(event)) => self.take(event).await?,
                 Ok(None) | Err(_) => break,
@@ -257,22 +263,12 @@ impl Shell {
         Ok(())
     }
 
-    /// Processes an event of the subscription, or keeps it for later if this consumer may not process records now. The
-    /// caller's earlier check is not enough: the process may since have been suspended for so long that another
-    /// consumer took over.
-    async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
-        if self.holds() {
-            return self.on_subscription(event).await;
-        }
-        self.held = Some(event);
-        Ok(())
-    }
-
     async fn on_subscription(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
         match event {
             SubscriptionEvent::Message(message) => {
                 let now_ms = self.now_ms();
                 self.engine.on_message(&message, now_ms);
+                self.activity.has_evaluated = true;
                 if self.engine.has_other_rules() {
                     self.subscribe_anew().await;
                 }
@@ -362,6 +358,7 @@ impl Shell {
         if self.holds() {
             self.engine.on_tick(now_ms);
         }
+        self.report_progress();
         self.say_what_is_watched();
         self.ticks = (self.ticks + 1) % TICKS_PER_WRITE;
         if self.ticks == 0 || self.engine.has_due(now_ms) {
@@ -454,16 +451,11 @@ impl Shell {
     }
 }
 
-/// Returns the event in `held` if there is one, and otherwise the next event of the subscription. Waits forever if
-/// there is no subscription yet.
-async fn next(
-    held: &mut Option<SubscriptionEvent>,
-    subscription: &mut Option<Subscription>,
-) -> Option<SubscriptionEvent> {
-    match (held.take(), subscription) {
-        (Some(event), _) => Some(event),
-        (None, Some(subscription)) => subscription.next().await,
-        (None, None) => std::future::pending().await,
+/// Returns the next event of the subscription. Waits forever if there is no subscription yet.
+async fn next(subscription: &mut Option<Subscription>) -> Option<SubscriptionEvent> {
+    match subscription {
+        Some(subscription) => subscription.next().await,
+        None => std::future::pending().await,
     }
 }
 

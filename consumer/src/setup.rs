@@ -1,7 +1,7 @@
 //! Checks the user's settings. All mistakes are reported at once, before anything is started.
 
 use aklight_common::client::{ClientConfig, parse_brokers};
-use aklight_common::clock::{SharedClock, SystemClock};
+use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_common::wire::command::check_client_id;
 use anyhow::anyhow;
@@ -10,6 +10,7 @@ use tracing::warn;
 use crate::ConsumerArgs;
 use crate::load::load_rules;
 use crate::notify::carrier::Carrier;
+use crate::notify::heartbeat::Heartbeat;
 use crate::notify::sender::Patience;
 use crate::rules::{Channel, Rule, Rules, defaults};
 
@@ -19,14 +20,14 @@ pub(crate) struct Setup {
     pub(crate) config: ClientConfig,
     pub(crate) rules: Rules,
     pub(crate) carriers: Vec<Carrier>,
+    pub(crate) heartbeat: Option<Heartbeat>,
     pub(crate) patience: Patience,
     pub(crate) clock: SharedClock,
 }
 
 impl Setup {
     /// Checks everything that can be checked before the start, and reports all mistakes at once.
-    pub(crate) fn resolve(args: ConsumerArgs) -> anyhow::Result<Self> {
-        let clock = SystemClock::shared();
+    pub(crate) fn resolve(args: ConsumerArgs, clock: SharedClock) -> anyhow::Result<Self> {
         let patience = Patience::default();
         let mut mistakes = Vec::new();
         let mut note = |mistake: String| mistakes.push(mistake);
@@ -45,11 +46,12 @@ impl Setup {
             .channels
             .resolve(&patience, &clock)
             .map_err(|wrong| wrong.into_iter().for_each(&mut note));
-        match (brokers, rules, carriers) {
-            (Ok(brokers), Ok(rules), Ok(carriers)) if mistakes.is_empty() => {
+        let heartbeat = args.heartbeat.resolve(&patience).map_err(|e| note(with_causes(&e)));
+        match (brokers, rules, carriers, heartbeat) {
+            (Ok(brokers), Ok(rules), Ok(carriers), Ok(heartbeat)) if mistakes.is_empty() => {
                 let login = args.login.login();
                 let config = ClientConfig { login, ..ClientConfig::new(brokers, &args.id) };
-                Ok(Self { args, config, rules, carriers, patience, clock })
+                Ok(Self { args, config, rules, carriers, heartbeat, patience, clock })
             }
             _ => Err(anyhow!(mistakes.join("\n"))),
         }

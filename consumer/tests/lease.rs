@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod support;
+#[path = "lease/watchdog.rs"]
+mod watchdog;
 
-use aklight_common::client::ClientConfig;
+use aklight_common::client::{ClientConfig, Producer};
 use aklight_common::clock::SystemClock;
 use aklight_consumer::lease::{Lease, Step};
 use aklight_consumer::watching::Watching;
@@ -93,4 +95,26 @@ async fn a_consumer_whose_turns_are_refused_says_that_it_judges_nothing() {
     broker.log().refuses_turns = false;
     until("it goes on", || consumer.log().contains("judging samples again")).await;
     consumer.until_line("metrics/docker/web/cpu 5.0 %").await;
+}
+
+/// Another client has used the lease's producer id: for a record of another topic, or with a
+/// sequence number so high that the broker refuses all that the lease could use.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
+    for taken in [2, 1_000_000_000_000_000] {
+        let broker = FakeBroker::start();
+        let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
+        first.step().await.expect("a lease");
+        let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));
+        let config = ClientConfig::new(vec![broker.address.to_string()], &id);
+        let other = Producer::open(config, taken, SystemClock::shared());
+        other.send("metrics/x", b"consumers/c1", b"1").await.expect("stored");
+        first.step().await.expect_err("the sequence number is taken");
+        for _ in 0..3 {
+            assert_eq!(first.step().await.expect("renewed"), Step::Ours { after_another: false });
+            assert_eq!(second.step().await.expect("an answer"), Step::Others);
+        }
+        first.end().await.expect("ended");
+        assert_eq!(second.step().await.expect("a lease"), Step::Ours { after_another: true });
+    }
 }

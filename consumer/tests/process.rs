@@ -314,6 +314,7 @@ async fn the_end_that_a_broker_without_a_leader_knows_is_not_believed() {
     let second = Consumer::start(&behind, folder.path(), &["--samples"], &[]);
     // The consumer asks for the end offsets of the partitions twice: once to acquire its lease, and
     // once to find out which records were stored before its start.
+    until("registered", || behind.log().registrations > 0).await;
     until("the broker is asked", || behind.log().asked_for_ends > 1).await;
     for n in 0..6 {
         behind.sample("web", now_ms(), f64::from(n));

@@ -103,6 +103,54 @@ async fn a_mail_that_needs_starttls_does_not_go_without_it() {
 }
 
 #[tokio::test]
+async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise() {
+    let certificate = certificate();
+    let starttls = || Line::StartTls(Arc::clone(&certificate.config));
+    for (scheme, query, line, error) in [
+        ("smtp", "", starttls(), None),
+        ("smtp", "", Line::Plain, Some("?tls=opportunistic")),
+        ("smtp", "?tls=opportunistic", Line::Plain, None),
+        ("smtps", "", starttls(), Some("write smtp://")),
+    ] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let server = MailServer::start(Manners { line, ..Manners::default() });
+        let url = format!("{scheme}://ann:geheim@localhost:{}{query}", server.address.port());
+        let consumer = alarmed(folder.path(), &certificate.pem, &mailing(&url)).await;
+        until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
+        match error {
+            None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
+            Some(advice) => {
+                assert!(server.mails().is_empty(), "{url}");
+                assert_eq!(consumer.count(advice), 1, "{:?}", consumer.lines());
+            }
+        }
+        assert!(consumer.count("geheim") == 0 && !consumer.log().contains("geheim"));
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_address_is_reported_without_its_credentials() {
+    let twilio = [
+        ("TWILIO_ACCOUNT_SID", "AC1"),
+        ("TWILIO_AUTH_TOKEN", "geheim"),
+        ("TWILIO_FROM_NUMBER", "+14155238886"),
+        ("TWILIO_TO_NUMBER", "+34600000089"),
+        ("TWILIO_BASE_URL", "htps://AC1:geheim@h"),
+    ];
+    let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/geheim?to=a+https://b")];
+    let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/geheim")];
+    // The slash ends the host, so the rest of the password would be sent in the greeting.
+    let mail = mailing("smtp://localhost:25/geheim@h");
+    for env in [&twilio[..], &webhook, &heartbeat, &mail] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let consumer = Consumer::start(&FakeBroker::gone(), folder.path(), &[], env);
+        until(&format!("{env:?} is refused"), || consumer.log().contains("Error")).await;
+        let (_, _, log) = consumer.ended();
+        assert!(!log.contains("geheim"), "{log}");
+    }
+}
+
+#[tokio::test]
 async fn a_webhook_is_believed_by_the_same_authority_and_no_other() {
     let (mine, other) = (certificate(), certificate());
     for (pem, believed) in [(&mine.pem, true), (&other.pem, false)] {

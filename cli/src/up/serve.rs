@@ -18,7 +18,8 @@ use aklight_common::clock::SystemClock;
 use aklight_common::logging::LogArgs;
 use aklight_common::private;
 use aklight_common::settings::state_dir;
-use clap::Args;
+use aklight_consumer::notify::ChannelArgs;
+use clap::{Args, FromArgMatches as _};
 
 use super::access::Access;
 use super::layout::Layout;
@@ -156,7 +157,16 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services[0].add_args(args.security_flags(access.is_some()));
     with_access(&mut services, access.as_ref());
     with_log(&mut services, log);
-    Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?.run()
+    let mut supervisor = Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?;
+    supervisor.keeps_consumer = has_channel();
+    supervisor.run()
+}
+
+/// Whether the environment, which the consumer inherits, sets a notification channel.
+fn has_channel() -> bool {
+    let command = ChannelArgs::augment_args(clap::Command::new("consumer"));
+    let matches = command.try_get_matches_from(["consumer"]);
+    matches.and_then(|it| ChannelArgs::from_arg_matches(&it)).is_ok_and(|it| it.is_any_set())
 }
 
 /// Returns the address that local processes must connect to in order to reach a server that listens on

@@ -15,6 +15,9 @@
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
 //!
+//! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker or the producer does not
+//! stop it, and the consumer is started even if the broker never answers, so that its watchdog reports the failure.
+//!
 //! Signals are read from a file descriptor, so no code runs in a signal handler. The loop must stay in one thread. Each
 //! child gets a signal from the kernel when its parent dies (`PR_SET_PDEATHSIG`), and for the kernel, the parent is the
 //! *thread* that started the child.
@@ -34,11 +37,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-use super::STAGE_BROKERS;
 use super::access::Access;
 use super::console::Console;
 use super::layout::Layout;
 use super::service::{Death, Service};
+use super::{STAGE_BROKERS, STAGE_CONSUMERS};
 
 /// The name that is printed with the messages of `up` itself.
 const OWN_NAME: &str = "up";
@@ -88,6 +91,8 @@ pub struct Supervisor {
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     impatience_from_ms: u64,
     exit: u8,
+    /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
+    pub keeps_consumer: bool,
 }
 
 impl Supervisor {
@@ -117,6 +122,7 @@ impl Supervisor {
             phase: Phase::Starting { next_probe_ms: 0, next_word_ms: STILL_WAITING_MS },
             impatience_from_ms: 0,
             exit: EXIT_DONE,
+            keeps_consumer: false,
         })
     }
 
@@ -202,12 +208,14 @@ impl Supervisor {
 
     /// Decides what to do after a service has ended.
     fn mourn(&mut self, n: usize, name: &str, death: &Death, now_ms: u64) {
+        let is_starting = matches!(self.phase, Phase::Starting { .. });
+        let may_stop = !self.keeps_consumer || self.services[n].stage == STAGE_CONSUMERS;
         if self.is_stopping() {
             self.say(&format!("{name} {death}"));
-        } else if matches!(self.phase, Phase::Starting { .. }) && !self.can_start_without(n) {
+        } else if is_starting && !self.keeps_consumer && !self.can_start_without(n) {
             self.say(&format!("{name} {death} before it was ready: see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
-        } else if death.code() == Some(i32::from(EXIT_USAGE)) {
+        } else if may_stop && death.code() == Some(i32::from(EXIT_USAGE)) {
             // The settings of the process are wrong, so it would fail again after a restart.
             self.say(&format!("{name} {death}: its settings are wrong, see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
@@ -314,13 +322,18 @@ impl Supervisor {
             self.refresh_keys();
             self.services
                 .iter_mut()
-                .filter(|service| service.stage != STAGE_BROKERS)
+                .filter(|service| service.stage != STAGE_BROKERS && !service.is_running())
                 .for_each(|service| service.make_due(now_ms));
             return;
         }
         if now_ms >= next_word_ms {
             self.say("still waiting for the brokers");
             next_word_ms = now_ms + STILL_WAITING_MS;
+            if self.keeps_consumer {
+                self.refresh_keys();
+                let stopped = self.of_stage(STAGE_CONSUMERS).filter(|it| !it.is_running());
+                stopped.for_each(|consumer| consumer.make_due(now_ms));
+            }
         }
         self.phase = Phase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_word_ms };
     }

@@ -1,7 +1,7 @@
 //! The state file `DIR/{id}.offsets`, in which a consumer keeps its state between runs. Every write
 //! replaces the whole file.
 //!
-//! If the file is damaged, the consumer renames it and exits with an error message that says what to do.
+//! If the file is damaged, the consumer renames it and reports an error that says what to do.
 //! A damaged file is never removed. At the next start, the consumer continues at the offsets that the
 //! broker has stored.
 
@@ -90,6 +90,25 @@ pub fn look(folder: &Path, consumer: &str) -> Option<Memory> {
 
 fn path(folder: &Path, consumer: &str) -> PathBuf {
     folder.join(format!("{consumer}.offsets"))
+}
+
+/// Returns the file in which the watchdog saves an open incident.
+pub(crate) fn watchdog_path(folder: &Path, consumer: &str) -> PathBuf {
+    folder.join(format!("{consumer}.offsets.watchdog"))
+}
+
+/// Reads the watchdog's file.
+pub(crate) fn read_watchdog(path: &Path) -> io::Result<Vec<u8>> {
+    std::fs::read(path)
+}
+
+/// Replaces the watchdog's file, or removes it if there is no content.
+pub(crate) fn write_watchdog(path: &Path, content: Option<&[u8]>) -> io::Result<()> {
+    let Some(content) = content else {
+        return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
+    };
+    path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    aklight_common::atomic_file::write(path, content)
 }
 
 /// The state file of a consumer.

@@ -8,6 +8,7 @@
 
 pub mod adopting;
 mod backlog;
+pub(crate) mod brokers;
 mod containers;
 pub(crate) mod context;
 mod fallback;

@@ -8,13 +8,16 @@ use aklight_common::series;
 use aklight_common::topic::unescape;
 
 use crate::rules::About;
-use crate::rules::container::machine_of;
+use crate::rules::container::{BROKERS, machine_of};
 
 /// Names the container, file system, machine, consumer or series that a topic is about, for example `web on host1`. Any
 /// other topic is returned unchanged.
 #[must_use]
 pub fn subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
+    if let Some(id) = topic.strip_prefix(BROKERS) {
+        return format!("broker {}", text(id));
+    }
     let Ok(known) = Topic::new(topic) else { return topic.to_owned() };
     match (About::of(&known), machine_of(topic)) {
         (Some(About::Sample(container, _)), _) => {

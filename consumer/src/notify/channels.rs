@@ -40,6 +40,16 @@ impl ChannelArgs {
         given(&self.page_url)
     }
 
+    /// Whether any channel has a setting. The settings are not checked.
+    #[must_use]
+    pub fn is_any_set(&self) -> bool {
+        let Self { twilio, webhook, email, .. } = self;
+        let texts = [&twilio.twilio_account_sid, &webhook.webhook_url_file, &email.smtp_url_file];
+        let mut urls = webhook.webhook_url.iter().chain(&email.smtp_url);
+        texts.into_iter().any(|text| given(text).is_some())
+            || urls.any(|url| !url.reveal().trim().is_empty())
+    }
+
     /// Returns the delivery services that are set up.
     ///
     /// # Errors
@@ -49,6 +59,17 @@ impl ChannelArgs {
         patience: &Patience,
         clock: &SharedClock,
     ) -> Result<Vec<Carrier>, Vec<String>> {
+        let (carriers, mistakes) = self.resolve_each(patience, clock);
+        if mistakes.is_empty() { Ok(carriers) } else { Err(mistakes) }
+    }
+
+    /// Returns the delivery services whose settings are valid, and one sentence for each mistake in the others.
+    #[must_use]
+    pub fn resolve_each(
+        &self,
+        patience: &Patience,
+        clock: &SharedClock,
+    ) -> (Vec<Carrier>, Vec<String>) {
         let twilio = self.twilio.resolve().and_then(|settings| {
             settings.map(|s| Twilio::new(s, patience, Arc::clone(clock))).transpose()
         });
@@ -61,10 +82,6 @@ impl ChannelArgs {
         ];
         let mistakes: Vec<String> =
             carriers.iter().filter_map(|carrier| carrier.as_ref().err().cloned()).collect();
-        if mistakes.is_empty() {
-            Ok(carriers.into_iter().flatten().flatten().collect())
-        } else {
-            Err(mistakes)
-        }
+        (carriers.into_iter().flatten().flatten().collect(), mistakes)
     }
 }

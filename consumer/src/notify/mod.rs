@@ -18,6 +18,7 @@ pub mod fields;
 pub mod figures;
 pub mod fit;
 pub mod harmless;
+pub mod heartbeat;
 mod http;
 pub mod letter;
 pub mod message;

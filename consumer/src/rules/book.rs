@@ -11,6 +11,7 @@
 //! At most [`TOPICS_MAX`] topics are judged. Records of further topics are not judged, and this is reported once.
 //! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
+mod brokers;
 mod stopped;
 
 use std::collections::BTreeMap;

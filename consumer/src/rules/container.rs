@@ -14,6 +14,8 @@ const SAMPLES: &str = "metrics/docker/";
 const INFO: &str = "info/docker/";
 const EVENTS: &str = "events/docker/";
 const CONSUMERS: &str = "consumers/";
+/// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
+pub(crate) const BROKERS: &str = "cluster/brokers/";
 
 /// A container on a producer's machine. Each of the two names forms one level of a topic, so neither contains a slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

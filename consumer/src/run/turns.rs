@@ -13,6 +13,7 @@ use tracing::{error, info, warn};
 
 use super::Shell;
 use crate::lease::{TAKEN_OVER_AFTER, Turns};
+use crate::rules::container::BROKERS;
 use crate::takeover;
 use crate::watching::Watching;
 
@@ -76,20 +77,24 @@ impl Shell {
         });
     }
 
-    fn runs_for(&self) -> Duration {
+    pub(super) fn runs_for(&self) -> Duration {
         Duration::from_millis(self.clock.monotonic_ms().saturating_sub(self.started_ms))
     }
 
     /// Returns the patterns of the topics to subscribe to. These are the topics that the user specified. If
-    /// the user specified none, they are the default topics plus the topics that the rules refer to.
+    /// the user specified none, they are the default topics plus the topics that the rules refer to. The consumer's own
+    /// lease records are always included, because they show that the subscription works.
     pub(super) fn followed(&self) -> Vec<Pattern> {
         let mut followed = self.args.patterns.clone();
-        if self.args.names_patterns() {
-            return followed;
-        }
-        for rule in self.engine.rules() {
-            if !followed.iter().any(|pattern| pattern.covers(&rule.pattern)) {
-                followed.push(rule.pattern.clone());
+        let of_rules = self.engine.rules().iter().map(|rule| rule.pattern.clone());
+        // The samples of brokers are not stored, and a key need not have the right to read their topics.
+        let of_rules = of_rules.filter(|pattern| {
+            !self.args.names_patterns() && !pattern.as_str().starts_with(BROKERS)
+        });
+        let lease = Pattern::new(&format!("consumers/{}", self.args.id)).ok();
+        for needed in of_rules.chain(lease.filter(|_| self.args.persistent)) {
+            if !followed.iter().any(|pattern| pattern.covers(&needed)) {
+                followed.push(needed);
             }
         }
         followed
@@ -168,7 +173,7 @@ impl Shell {
                 info!("judging samples again");
             } else if !self.has_turn() {
                 error!(
-                    "no samples are judged until a broker stores this consumer's turn again (a record under consumers/{}): does a broker run, may this consumer write, is the disk of the brokers full?",
+                    "no samples are judged until a broker stores this consumer's turn again (a record under consumers/{}): does a broker run, may this consumer write, is the disk of the brokers full, does the subscription deliver records?",
                     self.args.id
                 );
             }

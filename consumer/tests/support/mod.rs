@@ -62,8 +62,27 @@ pub struct Log {
     /// Whether the fake broker refuses the lease records that a consumer needs to become or stay
     /// active. A real broker does so if, for example, the consumer's token does not allow them.
     pub refuses_turns: bool,
+    /// The way in which the fake broker fails at present.
+    pub fault: Option<Fault>,
+    /// The states (`alive` or `dead`) of the other brokers of the cluster, whose ids begin at 2.
+    pub peers: Vec<&'static str>,
     highest: HashMap<String, u64>,
     once: HashMap<(String, u64), (u64, PartitionId)>,
+}
+
+/// A way in which the fake broker fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// Connections are closed at their next command.
+    Down,
+    /// Connections stay open, but nothing is answered or pushed.
+    Paused,
+    /// Records are refused with `busy`.
+    DiskFull,
+    /// Every command is refused with `unauthorized`.
+    KeyRevoked,
+    /// Commands are answered, but no record is pushed.
+    SubscriptionStalled,
 }
 
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
@@ -119,6 +138,11 @@ impl FakeBroker {
         self.shared.0.lock().expect("a lock")
     }
 
+    pub fn set_fault(&self, fault: Option<Fault>) {
+        self.log().fault = fault;
+        self.shared.1.notify_all();
+    }
+
     pub fn append(&self, topic: &str, payload: &str) -> u64 {
         let mut log = self.log();
         log.records.push((topic.to_owned(), payload.to_owned()));
@@ -152,6 +176,7 @@ struct Connection {
     producer: String,
     cumulative: bool,
     position: u64,
+    turns_position: usize,
     patterns: Arc<Mutex<Vec<Pattern>>>,
 }
 
@@ -165,6 +190,7 @@ impl Connection {
             producer: String::new(),
             cumulative: false,
             position: 0,
+            turns_position: 0,
             patterns: Arc::default(),
         }
     }
@@ -192,11 +218,24 @@ impl Connection {
     }
 
     fn answer(&mut self, command: &wire::Command<'_>) -> Option<()> {
+        let paused = |log: &mut Log| log.fault == Some(Fault::Paused);
+        let fault = self.broker.shared.1.wait_while(self.broker.log(), paused).ok()?.fault;
         match command {
+            _ if fault == Some(Fault::Down) => {
+                let _ = self.out.lock().expect("a lock").shutdown(std::net::Shutdown::Both);
+                None
+            }
+            _ if fault == Some(Fault::KeyRevoked) => {
+                self.say(&Reply::Err(ErrorCode::Unauthorized.with("the key was revoked")))
+            }
+            wire::Command::ProduceOnce { .. } if fault == Some(Fault::DiskFull) => {
+                self.say(&Reply::Err(ErrorCode::Busy.with("the disk is full")))
+            }
             wire::Command::RegisterConsumer { id, .. } => {
                 self.consumer = (*id).to_owned();
                 let mut log = self.broker.log();
                 log.registrations += 1;
+                self.turns_position = log.turns.len();
                 let end = log.records.len() as u64;
                 self.position = *log.acknowledged.entry(self.consumer.clone()).or_insert(end);
                 drop(log);
@@ -208,6 +247,7 @@ impl Connection {
                 patterns.push(Pattern::new(pattern).expect("checked"));
                 Some(())
             }
+            wire::Command::Ack { partition: TURNS, .. } => Some(()),
             wire::Command::Ack { offset, .. } => {
                 let mut log = self.broker.log();
                 assert!(offset.0 < log.records.len() as u64, "acknowledged a missing record");
@@ -244,6 +284,7 @@ impl Connection {
                     let stored = if topic.starts_with("consumers/") {
                         let mut log = self.broker.log();
                         log.turns.push(((*topic).to_owned(), text.to_owned()));
+                        self.broker.shared.1.notify_all();
                         (log.turns.len() as u64 - 1, TURNS)
                     } else {
                         (self.broker.append(topic, text), PartitionId(0))
@@ -268,10 +309,14 @@ impl Connection {
                     (Offset(log.start), Offset(ends.0.max(log.start)), Offset(ends.1), leader)
                 };
                 self.say(&Reply::Broker { id, address: &address, state: "alive" })?;
+                let peers = self.broker.log().peers.clone();
+                for (id, state) in (2..).map(BrokerId).zip(&peers) {
+                    self.say(&Reply::Broker { id, address: "127.0.0.1:9", state })?;
+                }
                 self.say(&Reply::Partition { id: PartitionId(0), leader, start, end })?;
                 let start = Offset(0);
                 self.say(&Reply::Partition { id: TURNS, leader, start, end: turns_end })?;
-                self.say(&Reply::End { count: 3, next: None })
+                self.say(&Reply::End { count: 3 + peers.len() as u64, next: None })
             }
             wire::Command::Last { pattern } => {
                 let pattern = Pattern::new(pattern).expect("checked");
@@ -328,22 +373,28 @@ impl Connection {
     fn push_records(&self) {
         let (broker, out, patterns) =
             (self.broker.clone(), Arc::clone(&self.out), Arc::clone(&self.patterns));
-        let mut next = usize::try_from(self.position).expect("small");
+        let position = usize::try_from(self.position).expect("small");
+        let mut positions = [(PartitionId(0), position), (TURNS, self.turns_position)];
         std::thread::spawn(move || {
             loop {
                 let mut lines = Vec::new();
                 {
                     let (log, changed) = &*broker.shared;
-                    let log = changed
-                        .wait_while(log.lock().expect("a lock"), |log| log.records.len() <= next)
-                        .expect("a lock");
-                    for (topic, payload) in &log.records[next..] {
-                        let matches = |pattern: &Pattern| pattern.matches(topic);
-                        if patterns.lock().expect("a lock").iter().any(matches) {
-                            message(topic, Offset(next as u64), PartitionId(0), payload)
-                                .encode(&mut lines);
+                    let is_idle = |log: &mut Log| {
+                        matches!(log.fault, Some(Fault::Paused | Fault::SubscriptionStalled))
+                            || positions.iter().all(|(p, next)| log.records_of(*p).len() <= *next)
+                    };
+                    let log =
+                        changed.wait_while(log.lock().expect("a lock"), is_idle).expect("a lock");
+                    for (partition, next) in &mut positions {
+                        for (topic, payload) in log.records_of(*partition).iter().skip(*next) {
+                            let matches = |pattern: &Pattern| pattern.matches(topic);
+                            if patterns.lock().expect("a lock").iter().any(matches) {
+                                message(topic, Offset(*next as u64), *partition, payload)
+                                    .encode(&mut lines);
+                            }
+                            *next += 1;
                         }
-                        next += 1;
                     }
                 }
                 if out.lock().expect("a lock").write_all(&lines).is_err() {

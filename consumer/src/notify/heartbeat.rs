@@ -1,0 +1,83 @@
+//! The outgoing heartbeat: a GET request to a URL, repeated for as long as rules are evaluated.
+//!
+//! A service such as Healthchecks.io or Uptime Kuma raises an alarm when the requests stop. This covers what the
+//! watchdog cannot report: the loss of the consumer's process, its host or its network.
+//!
+//! Whoever knows the URL can hide such a loss, so the URL is never logged, and redirects are not followed.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use reqwest::Url;
+
+use super::http::{NO_ROOTS, client, source_text};
+use super::secret::{Secret, given, secret};
+use super::sender::Patience;
+
+/// The settings of the heartbeat, as given on the command line or in the environment.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct HeartbeatArgs {
+    /// A URL to request every 50 s while rules are evaluated, so that another service notices when this host is lost
+    #[arg(long, env = "AKLIGHT_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
+    pub heartbeat_url: Option<Secret>,
+    /// A file that holds the heartbeat URL; takes precedence over --heartbeat-url
+    #[arg(long, env = "AKLIGHT_HEARTBEAT_URL_FILE", value_name = "FILE")]
+    pub heartbeat_url_file: Option<String>,
+}
+
+/// An error in the settings of the heartbeat.
+#[derive(Debug, thiserror::Error)]
+pub enum HeartbeatError {
+    /// The file with the URL cannot be read.
+    #[error("cannot read the heartbeat URL from {}", path.display())]
+    UrlFile {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The value is not an HTTP URL. It is not shown, because it may contain a token.
+    #[error("AKLIGHT_HEARTBEAT_URL is not an http:// or https:// URL: write https://host/path")]
+    Url,
+    /// The HTTP client cannot be created.
+    #[error("cannot set up HTTPS: {NO_ROOTS}")]
+    Http(#[source] reqwest::Error),
+}
+
+impl HeartbeatArgs {
+    /// Returns the client for the heartbeat URL, or `None` if the URL is unset or empty.
+    ///
+    /// # Errors
+    /// [`HeartbeatError`].
+    pub fn resolve(&self, patience: &Patience) -> Result<Option<Heartbeat>, HeartbeatError> {
+        let file = given(&self.heartbeat_url_file);
+        let url = secret(self.heartbeat_url.as_ref(), file.as_deref())
+            .map_err(|(path, source)| HeartbeatError::UrlFile { path, source })?;
+        let Some(url) = url else { return Ok(None) };
+        let url = Url::parse(url.reveal()).ok();
+        let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
+        let url = url.ok_or(HeartbeatError::Url)?;
+        Ok(Some(Heartbeat { http: client(patience).map_err(HeartbeatError::Http)?, url }))
+    }
+}
+
+/// A client for the heartbeat URL.
+pub struct Heartbeat {
+    http: reqwest::Client,
+    url: Url,
+}
+
+impl Heartbeat {
+    /// The time between two requests. Uptime Kuma expects a request every minute by default.
+    pub const INTERVAL: Duration = Duration::from_secs(50);
+
+    /// Requests the URL once.
+    ///
+    /// # Errors
+    /// If there is no response, or its status is not 2xx. The text does not contain the URL.
+    pub async fn send(&self) -> Result<(), String> {
+        let response = self.http.get(self.url.clone()).send().await;
+        let status = response.map_err(|error| source_text(&error))?.status();
+        if status.is_success() { Ok(()) } else { Err(format!("the response is {status}")) }
+    }
+}

@@ -1,0 +1,94 @@
+//! Polls the brokers for the state of the cluster.
+//!
+//! The states of the brokers become samples for the rule `broker-down`. Only a broker that has contact with a leader is
+//! believed, because one that is cut off reports all others as dead. If no broker has such contact and at least half
+//! are dead, the majority is lost. No alert can be stored then, so this is reported to the watchdog as the cause.
+
+use std::time::Duration;
+
+use aklight_common::client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
+use tokio::sync::mpsc;
+
+use super::Shell;
+use crate::engine::brokers::POLL_EVERY;
+use crate::rules::container::BROKERS;
+use crate::watchdog::{Component, Progress};
+
+/// The additional pause after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
+const LOGIN_RETRY: Duration = Duration::from_secs(30);
+
+impl Shell {
+    /// Evaluates the rules for the states of the brokers.
+    pub(super) fn on_brokers(&mut self, brokers: &[BrokerInfo]) {
+        if !self.holds() {
+            return;
+        }
+        // A consumer without state has no lease records that would show progress while no samples arrive.
+        self.activity.has_evaluated |= self.turn.is_none() && self.activity.is_established();
+        // Consumers that share the work by patterns must not all report the same broker.
+        let is_named = || self.args.patterns.iter().any(|it| it.matches(&format!("{BROKERS}1")));
+        if !self.args.names_patterns() || is_named() {
+            let now_ms = self.now_ms();
+            self.engine.on_brokers(brokers, now_ms);
+        }
+    }
+}
+
+/// Sends the list of brokers to `states` every few seconds, while the cluster has a leader.
+pub(super) async fn poll(
+    mut config: ClientConfig,
+    progress: Progress,
+    states: mpsc::Sender<Vec<BrokerInfo>>,
+) {
+    let mut client = None;
+    loop {
+        tokio::time::sleep(POLL_EVERY).await;
+        let (mut error, mut is_refused) = (None, false);
+        for _ in 0..config.brokers.len() {
+            match request(&config, &mut client).await {
+                Ok(cluster) if cluster.partitions.iter().any(|it| it.leader.is_some()) => {
+                    // If the main loop has not taken the previous list yet, it gets the next one.
+                    let _ = states.try_send(cluster.brokers);
+                    (error, is_refused) = (None, false);
+                    break;
+                }
+                Ok(cluster) => {
+                    // It is reported at once, because each dead broker that is tried next may take seconds.
+                    error = lost_majority(&cluster.brokers).or(error);
+                    progress.set_error(Component::Cluster, error.clone());
+                }
+                Err(cause) => is_refused |= matches!(cause, ClientError::Login { .. }),
+            }
+            client = None;
+            config.brokers.rotate_left(1);
+        }
+        progress.set_error(Component::Cluster, error);
+        if is_refused {
+            tokio::time::sleep(LOGIN_RETRY).await;
+        }
+    }
+}
+
+/// Sends `CLUSTER` to the first broker of `config`, over the open connection if there is one.
+async fn request(
+    config: &ClientConfig,
+    client: &mut Option<Client>,
+) -> Result<ClusterInfo, ClientError> {
+    if let Some(client) = client {
+        return client.cluster().await;
+    }
+    let brokers = config.brokers.iter().take(1).cloned().collect();
+    client
+        .insert(Client::connect(ClientConfig { brokers, ..config.clone() }).await?)
+        .cluster()
+        .await
+}
+
+/// Describes the loss of the majority, or returns `None` if most brokers are alive.
+fn lost_majority(brokers: &[BrokerInfo]) -> Option<String> {
+    let dead = brokers.iter().filter(|broker| broker.state == "dead");
+    let dead: Vec<_> = dead.map(|broker| format!("broker {}", broker.id)).collect();
+    (!dead.is_empty() && 2 * dead.len() >= brokers.len()).then(|| {
+        format!("the cluster has lost its majority and stores nothing; dead: {}", dead.join(", "))
+    })
+}

@@ -1,0 +1,247 @@
+//! The watchdog: notifies every channel when rules have not been evaluated for `--watchdog-timeout`, and again when
+//! they are.
+//!
+//! ```text
+//! main loop, lease, cluster poll ─▶ Progress ─▶ Detector ─▶ Outbox ─▶ one Sender for each channel
+//! ```
+//!
+//! The watchdog does not know the ways in which alerting can fail. It only measures the time since the last evaluation
+//! ([`Progress`]), and adds the cause if one was reported. It must work when nothing else does, so it has its own
+//! thread, runtime and HTTP clients, uses no broker, and leaves the disk and the console to other threads. Its
+//! notifications bypass the engine, so mutes, quiet hours and the routing of rules do not apply to them.
+//!
+//! An open incident is saved in a file if the disk allows it. A consumer that is restarted, which is how many incidents
+//! end, then reports the recovery and does not report the failure again.
+//!
+//! The watchdog cannot report that its own process or host is gone. The heartbeat URL covers that.
+
+mod detector;
+mod outbox;
+mod progress;
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::clock::SharedClock;
+use aklight_common::wire::command::check_client_id;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+use tracing::error;
+
+use crate::ConsumerArgs;
+use crate::alerts::memory::NOTICES_MAX;
+use crate::alerts::{Alert, Destination, store};
+use crate::notify::carrier::Carrier;
+use crate::notify::console::Console;
+use crate::notify::sender::{Event, Order, Patience, Sender};
+use crate::rules::{Kind, Severity, duration};
+use detector::{Detector, Transition};
+use outbox::Outbox;
+pub use progress::{Component, Progress};
+
+/// How often the watchdog checks the progress.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// How long a notification is retried. Other alerts are given up after half an hour, but an outage of the network can
+/// last longer and cut off the brokers and the channels together.
+const RETRY_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// How long the watchdog waits for the file of the previous run, because the disk may hang.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause after a failed write of the file.
+const SAVE_RETRY: Duration = Duration::from_secs(5);
+
+/// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel other than the
+/// console. A channel whose settings are invalid is left out.
+///
+/// # Errors
+/// If the thread or its runtime cannot be created.
+pub(crate) fn start(
+    args: &ConsumerArgs,
+    progress: &Progress,
+    clock: &SharedClock,
+) -> std::io::Result<bool> {
+    let patience = Patience { age_max: RETRY_FOR, ..Patience::default() };
+    let (carriers, mistakes) = args.channels.resolve_each(&patience, clock);
+    let has_channels = !carriers.is_empty();
+    let (events_in, events) = mpsc::channel(NOTICES_MAX);
+    let watchdog = Watchdog {
+        args: args.clone(),
+        progress: progress.clone(),
+        clock: Arc::clone(clock),
+        patience,
+        has_invalid_channels: !mistakes.is_empty(),
+        senders: Vec::new(),
+        events_in,
+        outbox: Outbox::default(),
+        in_flight: HashSet::new(),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let thread = std::thread::Builder::new().name("watchdog".to_owned());
+    thread.spawn(move || runtime.block_on(watchdog.run(carriers, events)))?;
+    Ok(has_channels)
+}
+
+struct Watchdog {
+    args: ConsumerArgs,
+    progress: Progress,
+    clock: SharedClock,
+    patience: Patience,
+    has_invalid_channels: bool,
+    /// Each recipient, with the queue of the task that sends to it.
+    senders: Vec<(Destination, mpsc::Sender<Order>)>,
+    events_in: mpsc::Sender<Event>,
+    outbox: Outbox,
+    /// The ids of the notifications that a sending task has.
+    in_flight: HashSet<u64>,
+}
+
+impl Watchdog {
+    async fn run(mut self, carriers: Vec<Carrier>, mut events: mpsc::Receiver<Event>) {
+        let started_ms = self.clock.monotonic_ms();
+        self.add_senders(carriers);
+        let (saved, unsaved) = watch::channel(Outbox::default());
+        // An invalid id is reported like every other invalid setting, and must not become a path.
+        if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
+            let path = store::watchdog_path(&self.args.offsets_dir, &self.args.id);
+            self.outbox = load(path.clone()).await.unwrap_or_default();
+            self.outbox.resume(&self.destinations());
+            tokio::spawn(save(path, unsaved));
+        }
+        let is_down = self.outbox.firing().is_some();
+        let mut detector = Detector::new(self.args.watchdog_timeout, started_ms, is_down);
+        let mut check = tokio::time::interval(CHECK_EVERY);
+        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = check.tick() => {
+                    let now_ms = self.clock.monotonic_ms();
+                    if let Some(transition) = detector.check(now_ms, self.progress.evaluated_ms()) {
+                        self.notify(transition);
+                    }
+                }
+                Some(event) = events.recv() => self.on_event(event),
+            }
+            self.dispatch();
+            if *saved.borrow() != self.outbox {
+                saved.send_replace(self.outbox.clone());
+            }
+        }
+    }
+
+    fn destinations(&self) -> Vec<Destination> {
+        self.senders.iter().map(|(destination, _)| destination.clone()).collect()
+    }
+
+    /// Starts a sending task for each channel that has none yet.
+    fn add_senders(&mut self, carriers: Vec<Carrier>) {
+        let known = self.destinations();
+        for carrier in carriers {
+            let destinations = carrier.destinations();
+            if destinations.iter().any(|destination| known.contains(destination)) {
+                continue;
+            }
+            let (orders, queue) = mpsc::channel(NOTICES_MAX);
+            self.senders.extend(destinations.into_iter().map(|to| (to, orders.clone())));
+            let (patience, clock) = (self.patience.clone(), Arc::clone(&self.clock));
+            let sender = Sender::new(&self.args.id, carrier, patience, clock);
+            let sender = sender.with_page(self.args.channels.page());
+            tokio::spawn(sender.run(queue, self.events_in.clone()));
+        }
+    }
+
+    fn notify(&mut self, transition: Transition) {
+        if self.has_invalid_channels {
+            // The file of a secret may have appeared since the start.
+            let (carriers, mistakes) = self.args.channels.resolve_each(&self.patience, &self.clock);
+            self.has_invalid_channels = !mistakes.is_empty();
+            self.add_senders(carriers);
+        }
+        let Some(alert) = self.alert(transition) else { return };
+        self.outbox.push(&alert, &self.destinations(), &self.args.id);
+        let output = self.args.output;
+        // A blocked standard output may be the very reason for the notification.
+        spawn_blocking(move || {
+            let out = anstream::AutoStream::auto(std::io::stdout());
+            Console::new(Box::new(out), output, false).alert(&alert)
+        });
+    }
+
+    fn alert(&self, transition: Transition) -> Option<Alert> {
+        let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
+        let Transition::Down { for_ms } = transition else {
+            let firing = self.outbox.firing()?.clone();
+            let said = format!("{id} evaluates rules again, and alerts are sent");
+            return Some(Alert { kind: Kind::Resolved, at_ms, said, ..firing });
+        };
+        let (component, cause) = self.progress.cause();
+        let rule = if component == Component::Cluster { "majority-lost" } else { "alerting-down" };
+        let lasted = duration(for_ms - for_ms % 1000);
+        Some(Alert {
+            rule: rule.to_owned(),
+            topic: format!("consumers/{id}"),
+            severity: Severity::Critical,
+            value: (for_ms / 1000) as f64,
+            unit: "s".to_owned(),
+            measure: String::new(),
+            limit: humantime::format_duration(self.args.watchdog_timeout).to_string(),
+            absence: true,
+            since_ms: Some(at_ms.saturating_sub(for_ms)),
+            at_ms,
+            said: format!(
+                "{id} has not evaluated rules for {lasted}, so no alerts are sent: {cause}"
+            ),
+            ..Alert::example()
+        })
+    }
+
+    /// Passes the oldest notification of each recipient to its sending task. The next one must wait, because a sending
+    /// task that has both the beginning and the end of an alert sends neither.
+    fn dispatch(&mut self) {
+        for (destination, orders) in &self.senders {
+            let Some(notice) = self.outbox.next(destination) else { continue };
+            if !self.in_flight.contains(&notice.id) {
+                let order = Order { notice: notice.clone(), maybe_sent: !notice.unsent };
+                self.in_flight.extend(orders.try_send(order).ok().map(|()| notice.id));
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        let id = match event {
+            Event::HeldUp { .. } => return,
+            Event::Dead { id, reason } => {
+                error!(reason, "a notification of the watchdog cannot be delivered");
+                id
+            }
+            Event::Accepted { id, .. }
+            | Event::Changed { id, .. }
+            | Event::Delivered { id, .. } => id,
+        };
+        self.in_flight.remove(&id);
+        self.outbox.remove(id);
+    }
+}
+
+/// Reads the state that the previous run saved. Returns `None` if there is none, or if it cannot be read in time.
+async fn load(path: PathBuf) -> Option<Outbox> {
+    let read = spawn_blocking(move || store::read_watchdog(&path));
+    let content = tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()?;
+    serde_json::from_slice(&content).ok()
+}
+
+/// Saves each new state. Failures are not logged, because the engine reports an unwritable directory already.
+async fn save(path: PathBuf, mut states: watch::Receiver<Outbox>) {
+    while states.changed().await.is_ok() {
+        let (path, state) = (path.clone(), states.borrow_and_update().clone());
+        let content = serde_json::to_vec(&state).ok().filter(|_| !state.is_empty());
+        let written = spawn_blocking(move || store::write_watchdog(&path, content.as_deref()));
+        if !matches!(written.await, Ok(Ok(()))) {
+            tokio::time::sleep(SAVE_RETRY).await;
+            states.mark_changed();
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! What the parts of a consumer report about the evaluation of rules. The watchdog, the heartbeat and the lease read it.
+//!
+//! *Progress* means that the engine has processed a record from the subscription. The active consumer subscribes to its
+//! own lease records, so there is progress every few seconds even if no samples arrive, and only if a broker stores
+//! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
+//! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
+//!
+//! Errors only explain a lack of progress. They never cause a notification by themselves.
+//!
+//! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use aklight_common::clock::SharedClock;
+
+/// The main loop counts as blocked if it has not run for this long. It normally runs twice a second.
+const BLOCKED_AFTER_MS: u64 = 5_000;
+
+/// A part of the consumer that can fail. If several have failed, the first in this order is the likely cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Component {
+    /// The settings and the state file.
+    Startup,
+    /// The majority of the brokers.
+    Cluster,
+    /// The lease.
+    Lease,
+    /// The main loop and the engine.
+    Engine,
+    /// The subscription.
+    Subscription,
+}
+
+/// A shared handle to the progress of one consumer. All times are milliseconds of the monotonic clock.
+#[derive(Clone)]
+pub struct Progress {
+    clock: SharedClock,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    evaluated_ms: Option<u64>,
+    ready_ms: Option<u64>,
+    tick_ms: u64,
+    /// When the main loop last continued after it was blocked.
+    unblocked_ms: Option<u64>,
+    errors: BTreeMap<Component, String>,
+}
+
+impl Progress {
+    /// Creates the progress of a consumer that has evaluated nothing yet.
+    #[must_use]
+    pub fn new(clock: SharedClock) -> Self {
+        Self { clock, state: Arc::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that rules were evaluated, by this consumer or by the active one with the same id.
+    pub(crate) fn mark_evaluated(&self) {
+        self.state().evaluated_ms = Some(self.clock.monotonic_ms());
+    }
+
+    /// Records that this consumer can evaluate rules if it has the lease.
+    pub(crate) fn mark_ready(&self) {
+        self.state().ready_ms = Some(self.clock.monotonic_ms());
+    }
+
+    /// Records that the main loop runs.
+    pub(crate) fn mark_tick(&self) {
+        let (mut state, now_ms) = (self.state(), self.clock.monotonic_ms());
+        if now_ms.saturating_sub(state.tick_ms) >= BLOCKED_AFTER_MS {
+            state.unblocked_ms = Some(now_ms);
+        }
+        state.tick_ms = now_ms;
+    }
+
+    /// Sets or clears the error of a component. The text is sent to every channel, so it must not contain a secret.
+    pub(crate) fn set_error(&self, component: Component, error: Option<String>) {
+        match error {
+            Some(error) => self.state().errors.insert(component, error),
+            None => self.state().errors.remove(&component),
+        };
+    }
+
+    pub(crate) fn evaluated_ms(&self) -> Option<u64> {
+        self.state().evaluated_ms
+    }
+
+    pub(crate) fn ready_ms(&self) -> Option<u64> {
+        self.state().ready_ms
+    }
+
+    /// Returns the most likely reason why there is no progress.
+    pub(super) fn cause(&self) -> (Component, String) {
+        let state = self.state();
+        let now_ms = self.clock.monotonic_ms();
+        let is_recent = |at_ms: u64| now_ms.saturating_sub(at_ms) < BLOCKED_AFTER_MS;
+        // A main loop that has only just continued has had no time to report progress.
+        let is_blocked = !is_recent(state.tick_ms) || state.unblocked_ms.is_some_and(is_recent);
+        let (component, cause) = match state.errors.first_key_value() {
+            Some((component, error)) if *component < Component::Engine || !is_blocked => {
+                (*component, error.as_str())
+            }
+            _ if is_blocked => (
+                Component::Engine,
+                "the consumer is blocked, for example by its disk or its output, or was suspended",
+            ),
+            _ => (
+                Component::Subscription,
+                "the broker answers but delivers no records: see the logs of the brokers, and of other consumers with this id",
+            ),
+        };
+        (component, cause.to_owned())
+    }
+}
