@@ -90,7 +90,8 @@ FROM runtime AS broker
 ENV AKLIGHT_DATA_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070
-HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
+# An election, or the restart of another container, takes less than six checks.
+HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 CMD ["aklight-health", "broker"]
 ENTRYPOINT ["aklight", "broker"]
 
 FROM runtime AS producer

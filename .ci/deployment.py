@@ -190,7 +190,7 @@ class Deployment:
 
         def is_whole():
             views = [broker.get("/cluster")[1] for broker in self.brokers]
-            ready = all(broker.get("/readyz")[0] == 200 for broker in self.brokers)
+            ready = all(broker.get("/readyz?exclude=alerting")[0] == 200 for broker in self.brokers)
             view = views[0]
             return ready and view and all(
                 group["leader"] and len(group["replicas"]) == len(BROKERS) and all(r["behind"] < 50 for r in group["replicas"])

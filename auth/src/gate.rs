@@ -102,7 +102,7 @@ pub struct UsedLink {
 
 /// Checks the credentials of a broker's clients.
 pub struct Gate {
-    known: Arc<Known>,
+    pub(crate) known: Arc<Known>,
     is_open: bool,
     logins_of_name: Rates<String>,
     logins_of_address: Rates<IpAddr>,

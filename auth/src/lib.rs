@@ -16,6 +16,7 @@
 mod account;
 mod audit;
 mod authority;
+mod built_in;
 mod caller;
 mod denial;
 mod directory;
@@ -32,6 +33,7 @@ mod token;
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
 pub use authority::Issued;
+pub use built_in::BUILT_IN_KEYS;
 pub use caller::Caller;
 pub use denial::Denial;
 pub use directory::{Directory, DirectoryChange, Session};

@@ -155,6 +155,7 @@ impl Caller {
     ) -> Result<DirectoryChange, Denial> {
         let old = self.managed("change", kind, name)?;
         let account = self.edited(old.revised(), edit).await?;
+        old.check_replacement(Some(&account))?;
         Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
     }
 
@@ -171,6 +172,7 @@ impl Caller {
         let old = self.managed("change", AccountKind::Key, id)?;
         self.need_secret()?;
         let account = self.edited(old.revised(), AccountEdit { renews: true, ..edit }).await?;
+        old.check_replacement(Some(&account))?;
         let key = self.known.view().secrets.key(&account.name, account.generation);
         Ok((DirectoryChange::Put { account, replaces: Some(old.revision) }, key))
     }
@@ -221,9 +223,10 @@ impl Caller {
     /// Prepares the deletion of an account.
     ///
     /// # Errors
-    /// When there is no such account, or the caller does not manage it.
+    /// When there is no such account, the caller does not manage it, or it is a built-in key.
     pub fn delete(&self, kind: AccountKind, name: &str) -> Result<DirectoryChange, Denial> {
         let old = self.managed("delete", kind, name)?;
+        old.check_replacement(None)?;
         Ok(DirectoryChange::Delete { name: old.name.clone(), replaces: old.revision })
     }
 

@@ -85,6 +85,29 @@ fn is_forbidden<T>(result: Result<T, Denial>) -> bool {
 }
 
 #[tokio::test]
+async fn a_built_in_key_that_an_older_release_deleted_is_restored_with_a_new_secret() {
+    for is_added_again in [false, true] {
+        let mut broker = Broker::new();
+        let mut stale = broker.key("consumer");
+        assert!(broker.gate.built_in_repair("consumer").is_none());
+        assert!(matches!(broker.root().delete(Key, "consumer"), Err(Denial::Conflict(_))));
+        broker.apply(Ok(DirectoryChange::Delete { name: "consumer".to_owned(), replaces: 0 }));
+        if is_added_again {
+            broker.add(Key, "consumer", &["viewer"]).await;
+            stale = broker.key("consumer");
+        }
+        broker.apply(Ok(broker.gate.built_in_repair("consumer").expect("a repair")));
+        assert!(broker.gate.built_in_repair("consumer").is_none());
+        assert!(is_unauthorized(broker.with(&stale)));
+        let current = broker.gate.built_in_replacement("consumer", &stale).expect("a key");
+        assert!(broker.with(&current).is_ok());
+        for kept in [current.as_str(), "other.key", ""] {
+            assert_eq!(broker.gate.built_in_replacement("consumer", kept), None);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
     let mut broker = Broker::new();
     broker.add(Key, "shop.eu", &["write shop/#"]).await;

@@ -160,7 +160,7 @@ impl Broker {
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
             Err(_) => config,
         };
-        let BrokerConfig { store: config, limits, .. } = config;
+        let BrokerConfig { store: config, limits, client_keys_dir, .. } = config;
         let (id, folder) = (config.broker, config.data_dir.display().to_string());
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
@@ -176,6 +176,7 @@ impl Broker {
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::keep(node.store().clone()));
+        node.start_maintenance(RealDisk::shared(), client_keys_dir);
         let door = LineDoor::new(node.store().clone(), limits, clock.clone());
         let guests = guests.serve(node.store(), limits, &acceptor, &clock);
         let lines = line::serve(listener, acceptor, door, limits.connections_max, clock.clone());
@@ -207,6 +208,7 @@ impl Broker {
         if let Err(error) = self.serving.await {
             tracing::error!(%error, "the server for clients failed");
         }
+        self.node.save_disk_error().await;
         self.node.shutdown().await;
         self.stopping.cancel();
         end("HTTP", self.admin).await;

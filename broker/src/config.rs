@@ -166,6 +166,15 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_SLOW_CLIENT_SECONDS", default_value_t = 30, value_name = "SECONDS")]
     pub slow_client_seconds: u64,
 
+    /// Fail /readyz while no consumer works, even if there has never been one
+    #[arg(long, env = "AKLIGHT_EXPECT_CONSUMER", default_value_t = false)]
+    pub expect_consumer: bool,
+
+    /// The directory of `aklight secret client-keys`; the broker updates the key files there when the built-in key
+    /// producer or consumer is renewed
+    #[arg(long, env = "AKLIGHT_CLIENT_KEYS_DIR", value_name = "DIR")]
+    pub client_keys_dir: Option<PathBuf>,
+
     /// Kafka and MQTT.
     #[command(flatten)]
     pub doors: DoorArgs,
@@ -194,6 +203,8 @@ pub struct BrokerConfig {
     pub advertise: Option<String>,
     /// The settings for Kafka and MQTT clients.
     pub doors: DoorConfig,
+    /// The directory with the key files of AKLight's own producer and consumer.
+    pub client_keys_dir: Option<PathBuf>,
     /// The limits for clients.
     pub limits: Limits,
     /// The secret, logins and TLS.
@@ -230,6 +241,8 @@ pub struct HttpConfig {
     pub requires_tls: bool,
     /// Whether the user has supplied a certificate (`--tls-cert`).
     pub has_own_certificate: bool,
+    /// Whether `/readyz` requires a working consumer even if none is known (`--expect-consumer`).
+    pub expects_consumer: bool,
 }
 
 /// The limits for clients.
@@ -363,7 +376,9 @@ impl BrokerArgs {
                 is_insecure: self.security.insecure,
                 requires_tls: self.security.tls == TlsMode::Required,
                 has_own_certificate: self.security.tls_cert.is_some(),
+                expects_consumer: self.expect_consumer,
             },
+            client_keys_dir: self.client_keys_dir.clone(),
             security: self.security.clone(),
             listen_peer: None,
             doors: DoorConfig::default(),

@@ -322,11 +322,12 @@ fn accounts_and_their_deletion_survive_a_kill() {
     let owner = Owner::new();
     let broker = owner.start();
     let key = owner.add_key(&broker, &json!({ "id": "shop", "rights": ["viewer"] }));
-    owner.ask(&broker, "DELETE /auth/keys/producer", &json!({}));
+    let deleted = owner.add_key(&broker, &json!({ "id": "deleted", "rights": ["viewer"] }));
+    owner.ask(&broker, "DELETE /auth/keys/deleted", &json!({}));
     broker.kill();
     let broker = owner.start();
     assert_eq!(logged_in(broker.address, &key).listing("TOPICS|#"), ["END|0"]);
-    broker.connect().refused(&format!("AUTH|{}", owner.secrets.key("producer", 0)), "unauthorized");
+    broker.connect().refused(&format!("AUTH|{deleted}"), "unauthorized");
 }
 
 #[test]

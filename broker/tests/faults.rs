@@ -10,8 +10,10 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use aklight_common::clock::{Clock as _, SystemClock};
+use support::inside::Running;
 use support::tmpfs::Tmpfs;
-use support::{BrokerProcess, PATIENCE, command, damage, wait_for};
+use support::{BrokerProcess, Nc, PATIENCE, command, damage, get, wait_for};
 
 /// Runs a broker that must fail to start. Returns its log.
 fn fails(data_dir: &Path, flags: &[&str]) -> String {
@@ -277,7 +279,10 @@ fn a_full_disk_refuses_records_and_takes_them_again_when_there_is_room() {
     assert_eq!(nc.listing("TOPICS|#")[0], format!("TOPIC|t|{acknowledged}"));
     assert!(nc.ask("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     assert_eq!(nc.ask("PING|x"), "PONG|x");
+    let (status, reasons) = get(broker.http, "/readyz");
+    assert!(status == 503 && reasons.contains("disk is full"), "{status} {reasons}");
     mounted.resize("64m");
+    assert_eq!(get(broker.http, "/readyz").0, 200);
     assert!(
         nc.ask(&format!("PRODUCE|t|k|{payload}")).starts_with(&format!("ACK|t|{acknowledged}|"))
     );
@@ -286,6 +291,31 @@ fn a_full_disk_refuses_records_and_takes_them_again_when_there_is_room() {
     let broker = BrokerProcess::start(&folder.path().join("data"));
     assert_eq!(broker.connect().listing("TOPICS|#")[0], format!("TOPIC|t|{}", acknowledged + 1));
     broker.terminate();
+}
+
+#[test]
+fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = Running::start(folder.path(), 0);
+    let status_after = |name: &str, state: &str| {
+        let record = format!(r#"PRODUCE|consumers/{name}|k|{{"state":"{state}"}}"#);
+        assert!(Nc::connect(broker.address).ask(&record).starts_with("ACK|"));
+        get(broker.http, "/readyz").0
+    };
+    assert_eq!(get(broker.http, "/readyz").0, 200, "there has never been a consumer");
+    assert_eq!(status_after("a", "ended"), 503);
+    assert_eq!(status_after("b", "working"), 200);
+    broker.set_clock(SystemClock::new().wall_ms() + 60_000);
+    let (status, reasons) = get(broker.http, "/readyz");
+    assert!(status == 503 && reasons.contains("alerting is down"), "{status} {reasons}");
+    assert_eq!(get(broker.http, "/readyz?exclude=alerting").0, 200);
+    assert_eq!(get(broker.http, "/readyz?exclude=writes").0, 400);
+    assert_eq!(status_after("a", "forgotten"), 503);
+    assert_eq!(status_after("b", "forgotten"), 200);
+    broker.end();
+
+    let expecting = BrokerProcess::start_with(folder.path(), &["--expect-consumer"]);
+    assert_eq!(get(expecting.http, "/readyz").0, 503);
 }
 
 #[test]

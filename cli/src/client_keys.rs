@@ -11,8 +11,8 @@
 //! Each kind of client has its own folder, so that a container can be given one key without the other.
 //!
 //! This module can derive only the original value of a key from the cluster's secret. `aklight keys renew` makes that
-//! value invalid, and the administrator then writes the new value into the file. So a key that this module has not
-//! derived is never replaced.
+//! value invalid, and a broker with `--client-keys-dir` or the administrator then writes the new value into the file. So
+//! a key that this module has not derived is never replaced.
 
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -53,8 +53,8 @@ impl ClientKeys {
             let unwritable = || format!("{} cannot be written", self.0.join(id).display());
             if !self.write_one(id, secrets).with_context(unwritable)? {
                 remarks.push(format!(
-                    "{} is kept, because somebody else wrote it. If it is refused, write the output of \
-                     `aklight keys show {id}` into it",
+                    "{} is kept, because a broker or an administrator wrote it. If it is refused, write the \
+                     output of `aklight keys show {id}` into it",
                     self.key_file(id).display()
                 ));
             }

@@ -10,6 +10,7 @@ use anyhow::Context;
 use clap::Args;
 
 use crate::login::CommandLoginArgs;
+use crate::startup::StartupWait;
 
 /// The default address of the first broker on a machine.
 const BROKER: &str = "127.0.0.1:7000";
@@ -62,8 +63,18 @@ impl BrokerListArgs {
         self.brokers.0.iter().filter_map(|address| http_beside(address)).collect()
     }
 
-    /// Connects to the first broker that answers.
+    /// Connects to the first broker that answers. Waits for a broker that is starting.
     pub async fn connect(&self) -> anyhow::Result<Client> {
+        let mut wait = StartupWait::new();
+        loop {
+            match self.try_connect().await {
+                Ok(client) => return Ok(client),
+                Err(error) => wait.pause(error).await?,
+            }
+        }
+    }
+
+    async fn try_connect(&self) -> anyhow::Result<Client> {
         Ok(Client::connect(self.config().await?).await?)
     }
 }

@@ -3,7 +3,7 @@
 //! Several addresses may be given, one for each broker. A query is sent to one broker after another
 //! until one answers. An order must not be carried out twice, so the next broker is tried only if the
 //! connection to the previous broker could not be opened. If a broker refuses a request, the broker's
-//! message is shown.
+//! message is shown. If no broker is ready for the request, the command waits for one to start (see `startup`).
 //!
 //! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. These rules depend on the
 //! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::connect::BrokerListArgs;
 use crate::login::CommandLoginArgs;
+use crate::startup::{NoHttpBroker, STARTING, StartupWait};
 
 /// How long opening a connection may take. The limit is short, because a healthy broker in the same network accepts a
 /// connection at once. If one broker does not, the next one can be tried.
@@ -61,12 +62,19 @@ fn addresses(list: &str) -> Result<Addresses, String> {
 pub struct Http {
     login: CommandLoginArgs,
     addresses: Vec<String>,
+    /// Whether a request waits for a broker that is starting. After the first query, none does.
+    waits: bool,
 }
 
 impl HttpArgs {
     /// Returns a client for requests that any of the brokers can answer.
     pub fn any(&self) -> anyhow::Result<Http> {
-        Ok(Http { login: self.brokers.login.clone(), addresses: self.addresses() })
+        Ok(Http { login: self.brokers.login.clone(), addresses: self.addresses(), waits: true })
+    }
+
+    /// Returns a client like [`Self::any`] that never waits for a broker to start, for callers that poll.
+    pub fn polling(&self) -> anyhow::Result<Http> {
+        Ok(Http { waits: false, ..self.any()? })
     }
 
     /// Returns a client that asks only the first broker of the list. It is for requests whose answer
@@ -83,7 +91,7 @@ impl HttpArgs {
 
 /// The reason why a request has no successful answer from one broker.
 enum Failure {
-    /// The request was not sent. Holds the reason.
+    /// The request was not sent, or the broker is still starting. Holds the reason.
     Unsent(String),
     /// The request may have arrived, but no answer came. Holds the reason.
     Unanswered(String),
@@ -98,8 +106,26 @@ impl Failure {
 }
 
 impl Http {
+    /// Returns the address that is tried first. After a query, it is that of the broker that answered.
+    pub fn address(&self) -> &str {
+        self.addresses.first().map_or("", String::as_str)
+    }
+
     /// Sends a query and returns the answer.
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {
+        if !std::mem::take(&mut self.waits) {
+            return self.try_get(path).await;
+        }
+        let mut wait = StartupWait::new();
+        loop {
+            match self.try_get(path).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => wait.pause(error).await?,
+            }
+        }
+    }
+
+    async fn try_get(&mut self, path: &str) -> anyhow::Result<Value> {
         let mut trouble = Vec::new();
         let mut refusal = None;
         for n in 0..self.addresses.len() {
@@ -140,6 +166,22 @@ impl Http {
     async fn once(
         &self,
         method: Method,
+        path: &str,
+        body: Option<&Value>,
+        patience: Duration,
+    ) -> anyhow::Result<Value> {
+        let mut wait = StartupWait::new();
+        loop {
+            match self.try_once(&method, path, body, patience).await {
+                Err(error) if self.waits => wait.pause(error).await?,
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_once(
+        &self,
+        method: &Method,
         path: &str,
         body: Option<&Value>,
         patience: Duration,
@@ -247,6 +289,9 @@ async fn refused(address: &str, path: &str, response: Response) -> Failure {
         (Some(text), StatusCode::UNAUTHORIZED) => {
             return Failure::login(address, LoginError(format!("the broker answers: {text}")));
         }
+        (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(STARTING) => {
+            return Failure::Unsent(text.to_owned());
+        }
         (Some(text), _) => anyhow::anyhow!("{url} refuses: {text}"),
         (None, StatusCode::NOT_FOUND) => {
             anyhow::anyhow!("{url} is not known there: is this the HTTP port of a broker?")
@@ -258,10 +303,7 @@ async fn refused(address: &str, path: &str, response: Response) -> Failure {
 }
 
 fn nobody(trouble: &[String]) -> anyhow::Error {
-    anyhow::anyhow!(
-        "no broker answers at {}: is one running, and is this its HTTP port?",
-        trouble.join(", ")
-    )
+    NoHttpBroker(trouble.join(", ")).into()
 }
 
 /// Returns the root cause of an error, because the root cause is what a user can act on.

@@ -30,6 +30,7 @@ mod produce;
 mod queue;
 mod rules;
 mod secret;
+mod startup;
 mod stored;
 mod tail;
 mod top;

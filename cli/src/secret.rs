@@ -60,7 +60,8 @@ enum What {
     ///
     /// The files are DIR/producer/producer.key, DIR/consumer/consumer.key, and a ca.pem beside each. Run the command
     /// again after each change of the secret. It never replaces a key that it has not written itself. After `aklight
-    /// keys renew producer`, write the new key into the file yourself.
+    /// keys renew producer`, a broker with --client-keys-dir writes the new key into the file; without that flag, do it
+    /// yourself.
     ClientKeys {
         /// The folder for the clients' files
         dir: PathBuf,

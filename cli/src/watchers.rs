@@ -103,8 +103,7 @@ pub fn muted(mute: &Value) -> String {
 }
 
 /// The message that is shown if no consumer is working.
-pub const NOBODY: &str =
-    "No consumer is running, so no alerts are sent. Start one with: aklight consumer";
+pub const NOBODY: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
 
 /// Reads the state of all consumers. If a consumer seems silent, waits a few seconds for its next record.
 pub async fn watchers(client: &mut Client) -> anyhow::Result<Vec<Watcher>> {

@@ -1,5 +1,7 @@
 //! Tests of `aklight users`, `keys`, `login-link` and `secret`, and of `serve` and `up` with closed brokers.
 
+#[path = "accounts/recovery.rs"]
+mod recovery;
 mod support;
 
 use std::fs;
@@ -24,12 +26,16 @@ struct Machine {
 impl Machine {
     /// Starts `aklight serve`, and waits until its consumer has got a sample of its producer.
     fn start(host: &str, more: &[&str]) -> Self {
-        let (dir, port) = (tempfile::tempdir().expect("a folder"), free_port());
+        Self::start_in(tempfile::tempdir().expect("a folder"), host, more, &[])
+    }
+
+    fn start_in(dir: TempDir, host: &str, more: &[&str], variables: &[(&str, &Path)]) -> Self {
+        let port = free_port();
         let (line, http) =
             (format!("--listen={host}:{port}"), format!("--listen-http={host}:{}", port + 70));
         let mut command = aklight(&[&["serve", &line, &http], more].concat());
         command.env("AKLIGHT_DIR", dir.path()).env("AKLIGHT_DOCKER", "off");
-        command.env("AKLIGHT_SAMPLES", "true");
+        command.env("AKLIGHT_SAMPLES", "true").envs(variables.iter().copied());
         let mut serve = Running::start(command);
         serve.wait_for(&["consumer | ", "metrics/docker/", "/cpu "]);
         Self { serve, dir, port }

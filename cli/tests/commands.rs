@@ -110,22 +110,24 @@ fn mistakes_on_the_command_line_are_exit_code_2() {
 #[test]
 fn a_broker_that_is_not_there_is_named_with_what_to_do() {
     let address = nowhere();
-    let flag = format!("--brokers={address}");
-    for command in [
-        &["topics"][..],
-        &["top", "--once"],
-        &["tail", "a"],
-        &["fetch", "a"],
-        &["produce", "a", "", "x"],
-    ] {
-        let args = [command, &[&flag]].concat();
-        check(&args, 1, &["no broker answers", &address, "aklight up"]);
-    }
-    let flag = format!("--http={address}");
-    for command in [&["debug", "events"][..], &["cluster"], &["fault", "2", "dead"]] {
-        let args = [command, &[&flag]].concat();
-        check(&args, 1, &["no broker answers", &address, "HTTP port"]);
-    }
+    let line = (format!("--brokers={address}"), "aklight up");
+    let http = (format!("--http={address}"), "HTTP port");
+    // The commands run in parallel, because most of them wait a few seconds for the broker to start.
+    std::thread::scope(|scope| {
+        for (command, (flag, advice)) in [
+            (&["topics"][..], &line),
+            (&["top", "--once"], &line),
+            (&["tail", "a"], &line),
+            (&["fetch", "a"], &line),
+            (&["produce", "a", "", "x"], &line),
+            (&["debug", "events"], &http),
+            (&["cluster"], &http),
+            (&["fault", "2", "dead"], &http),
+        ] {
+            let (args, address) = ([command, &[flag]].concat(), &address);
+            scope.spawn(move || check(&args, 1, &["no broker answers", address, advice]));
+        }
+    });
 }
 
 #[test]

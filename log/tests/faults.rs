@@ -75,6 +75,24 @@ fn after_a_failed_write_or_sync_nothing_is_written_and_reads_go_on() {
     }
 }
 
+/// After a failed sync, the page cache still shows a batch that the disk does not have.
+#[test]
+fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches() {
+    let disk = MemoryDisk::new();
+    let (log, _) = open(&disk, small());
+    append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
+    disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+    assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err());
+    log.close();
+    let (log, _) = open(&disk, small());
+    append(&log, vec![records(2, 1, 1, 10)]).expect("appended");
+    for seed in 0..16 {
+        let (log, report) = open(&disk.crash(seed), small());
+        assert!(report.damaged.is_empty(), "seed {seed}: {report:?}");
+        assert_eq!(read_good(&log).len(), 3, "seed {seed}");
+    }
+}
+
 #[test]
 fn everyone_in_the_queue_gets_the_error() {
     let disk = MemoryDisk::new();

@@ -26,6 +26,9 @@ use serde::{Deserialize, Serialize};
 /// The version of `broker.json`. Version 1 had no fields for clusters.
 const VERSION: u32 = 2;
 
+/// The file that holds the last disk error, until its alert is resolved.
+const DISK_ERROR: &str = "disk_error";
+
 /// The name of the file that says which broker a folder belongs to. Every broker's folder has one.
 pub const IDENTITY: &str = "broker.json";
 
@@ -36,7 +39,7 @@ pub fn is_ours(name: &str) -> bool {
     let begins = [IDENTITY, SECRET_FILE, "metadata.log", "partition_"]
         .iter()
         .any(|own| name.starts_with(own));
-    begins || matches!(name, "lock" | "lost+found")
+    begins || matches!(name, "lock" | "lost+found" | DISK_ERROR)
 }
 
 /// Returns whether the data folder `dir` belongs to a cluster of more than one broker. Returns false if the folder
@@ -267,6 +270,20 @@ impl DataDir {
         }
     }
 
+    /// Returns the saved disk error, if there is one.
+    pub(crate) fn disk_error(&self) -> Option<String> {
+        let bytes = read(&*self.disk, &self.dir.join(DISK_ERROR)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Saves a disk error, or removes the saved one. The file is not synced, because the disk may still be failing, and
+    /// the page cache outlives the process.
+    pub(crate) fn set_disk_error(&self, error: Option<&str>) -> io::Result<()> {
+        let path = self.dir.join(DISK_ERROR);
+        let Some(error) = error else { return self.disk.remove(&path) };
+        self.disk.create(&path)?.write_at(&[IoSlice::new(error.as_bytes())], 0).map(drop)
+    }
+
     /// Applies `change` to the content of `broker.json`. Writes the file unless it has the new content already.
     fn note(&self, change: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
         let mut kept = self.kept.lock();
@@ -359,7 +376,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> 
     }
 }
 
-fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path)?;
     let length = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];

@@ -46,7 +46,8 @@ pub use access::{
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{
-    BrokerState, BrokerView, Change, ClusterView, GroupView, PartitionView, ReplicaView,
+    AlertingCheck, BrokerState, BrokerView, Change, ClusterView, GroupView, Obstacle,
+    PartitionView, ReplicaView,
 };
 pub use costly::Costly;
 pub use error::{Gap, StoreError};

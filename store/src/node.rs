@@ -11,6 +11,7 @@
 
 mod error;
 mod logs;
+mod maintenance;
 mod named;
 mod serving;
 
@@ -102,7 +103,7 @@ pub struct Node {
     actors: TaskTracker,
     stop_committing: CancellationToken,
     stop_actors: CancellationToken,
-    _data_dir: Arc<DataDir>,
+    data_dir: Arc<DataDir>,
 }
 
 /// The parts of a starting broker that its Raft groups are built from.
@@ -185,7 +186,7 @@ impl Node {
             actors: shared.actors,
             stop_committing,
             stop_actors: shared.stop_actors,
-            _data_dir: data_dir,
+            data_dir,
         })
     }
 

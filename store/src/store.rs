@@ -41,6 +41,8 @@ pub struct Store {
     /// of this broker that is not in this set, the state is released.
     pub(crate) holders: Mutex<HashSet<u64>>,
     pub(crate) costly: Costly,
+    /// Held while a readiness check reads the log. The check needs no login, so it may occupy only one thread.
+    pub(crate) readiness: Arc<tokio::sync::Mutex<()>>,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.
     pub(crate) address: String,

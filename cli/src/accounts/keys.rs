@@ -46,7 +46,7 @@ enum What {
     Set(SetArgs),
     /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
     Renew(NameArgs),
-    /// Delete a key, and close its connections
+    /// Delete a key, and close its connections; the built-in keys producer and consumer cannot be deleted
     Remove(NameArgs),
 }
 

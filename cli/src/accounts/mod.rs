@@ -141,15 +141,18 @@ impl CommonArgs {
     fn table(&self, kind: AccountKind, accounts: &[Value], answer: &Value) -> anyhow::Result<()> {
         let header: &[&str] = match kind {
             AccountKind::User => &["NAME", "RIGHTS", "LIMITS", "PASSWORD"],
-            AccountKind::Key => &["ID", "RIGHTS", "LIMITS"],
+            AccountKind::Key => &["ID", "RIGHTS", "LIMITS", "NOTE"],
         };
         let row = |account: &Value| {
             let limits = account["limits"].as_object().into_iter().flatten();
             let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
-            let password = if account["has_password"] == true { "yes" } else { "no" };
-            let cells =
-                [text(&account["name"]), rights(account), joined(limits), password.to_owned()];
-            cells[..header.len()].to_vec()
+            let last = match kind {
+                AccountKind::User if account["has_password"] == true => "yes",
+                AccountKind::User => "no",
+                AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
+                AccountKind::Key => "-",
+            };
+            vec![text(&account["name"]), rights(account), joined(limits), last.to_owned()]
         };
         let rows: Vec<_> = accounts.iter().map(row).collect();
         Ok(Output::new(&self.output).table(header, &rows, answer)?)

@@ -20,16 +20,12 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::connect::{BrokerListArgs, block_on};
-use crate::login;
 use crate::output::{Output, OutputArgs, printable};
 use crate::watchers::{NOBODY, Watcher, watchers};
 
 /// How long the command waits until the messages are delivered. The time is long, because a mail server
 /// may scan a message for viruses first.
 const PATIENCE: Duration = Duration::from_secs(30);
-
-/// How long the command waits for a broker to start.
-const BROKER_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long the command waits for a consumer to start, after the broker has answered.
 const STARTS_WITHIN: Duration = Duration::from_secs(15);
@@ -56,7 +52,7 @@ pub struct TestArgs {
 /// - The consumers only print alerts in their own logs.
 pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
     let (mut answers, consumers) = block_on(async {
-        let mut client = connected(&args.brokers).await?;
+        let mut client = args.brokers.connect().await?;
         let consumers = working(&mut client).await?;
         let answers = match consumers.is_empty() {
             true => Vec::new(),
@@ -104,20 +100,6 @@ pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
         );
     }
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// Connects to a broker. Retries for a while, in case the broker is just starting.
-async fn connected(brokers: &BrokerListArgs) -> anyhow::Result<Client> {
-    let clock = SystemClock::new();
-    loop {
-        match brokers.connect().await {
-            Err(error) if login::has_failed(&error) => return Err(error),
-            Err(_) if u128::from(clock.monotonic_ms()) < BROKER_WITHIN.as_millis() => {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-            connected => return connected,
-        }
-    }
 }
 
 /// Returns the consumers that are running. If there are none, waits for a while, in case one is just starting.

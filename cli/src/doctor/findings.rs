@@ -85,7 +85,8 @@ impl Finding {
         Self { level: Level::Ok, about, text }
     }
 
-    fn note(about: &'static str, text: String) -> Self {
+    /// Creates a finding that is worth knowing, but need not be a problem.
+    pub fn note(about: &'static str, text: String) -> Self {
         Self { level: Level::Note, about, text }
     }
 
@@ -239,7 +240,20 @@ fn consumers(consumers: &Value) -> Vec<Finding> {
         .filter(is_recent)
         .collect();
     if working.is_empty() {
-        return vec![Finding::bad("alerts", crate::watchers::NOBODY.to_owned())];
+        // A consumer records that it has ended. Without that record, it may well be running.
+        let silent = records.iter().filter(|record| {
+            record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
+        });
+        let text = match silent.max_by_key(|record| record["time"].as_u64()) {
+            None => crate::watchers::NOBODY.to_owned(),
+            Some(record) => format!(
+                "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
+                 refuses its key or its records: check its log",
+                level(record, 1),
+                moment(record["time"].as_u64().unwrap_or_default())
+            ),
+        };
+        return vec![Finding::bad("alerts", text)];
     }
     let told: Vec<_> = working
         .iter()
@@ -346,7 +360,7 @@ mod tests {
             wrong(&answers).join("\n")
         };
         type Change = fn(&mut Answers);
-        let cases: [(Change, &str); 12] = [
+        let cases: [(Change, &str); 13] = [
             (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not answer: start it"),
             (|it| it.cluster["groups"][0]["leader"] = Value::Null, "partition 0 has no leader"),
             (
@@ -370,6 +384,10 @@ mod tests {
             (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
             (
                 |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
+                "consumer1 has not evaluated rules since",
+            ),
+            (
+                |it| it.consumers["records"][0]["payload"]["state"] = json!("ended"),
                 "No consumer is running",
             ),
             (

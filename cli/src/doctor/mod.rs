@@ -4,6 +4,7 @@
 //! a broker from starting on this machine. Exit codes: 0 if there is no problem, 1 if there is one.
 
 mod findings;
+mod readiness;
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -44,7 +45,10 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = block_on(async {
         let mut http = args.http.any()?;
         Ok(match ask(&mut http).await {
-            Ok(answers) => examine(&answers, env!("CARGO_PKG_VERSION")),
+            Ok(answers) => {
+                let refusals = readiness::findings(&answers.cluster, http.address()).await;
+                [refusals, examine(&answers, env!("CARGO_PKG_VERSION"))].concat()
+            }
             Err(error) if login::has_failed(&error) => {
                 vec![
                     Finding::bad("login", format!("{error:#}")),

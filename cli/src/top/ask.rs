@@ -146,7 +146,7 @@ impl Asker {
 
     /// Requests the queues, and the recent reports of their workers.
     async fn queues(&self, now_ms: u64) -> anyhow::Result<Queues> {
-        let mut http = self.http.any()?;
+        let mut http = self.http.polling()?;
         let queues = http.get("/messages/queues").await?;
         let (pattern, from) = (REPORTS.replace('+', "%2B"), now_ms.saturating_sub(SHOWN_MS));
         // A failure of this request is tolerated, because an account may see queues without the right to read the
@@ -156,7 +156,7 @@ impl Asker {
     }
 
     async fn metrics(&self, question: &Question, now_ms: u64) -> anyhow::Result<Listing> {
-        let mut http = self.http.any()?;
+        let mut http = self.http.polling()?;
         let mut listing = Listing::new(&http.get(&question.path()).await?);
         if let Some(row) = listing.rows.get(listing.place(question)) {
             listing.set_chart(row.topic.clone(), &http.get(&row.chart_path(now_ms)).await?);
@@ -168,7 +168,7 @@ impl Asker {
     /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
     async fn view(&self, info: &ClusterInfo) -> Option<View> {
         let view: View =
-            serde_json::from_value(self.http.any().ok()?.get("/cluster").await.ok()?).ok()?;
+            serde_json::from_value(self.http.polling().ok()?.get("/cluster").await.ok()?).ok()?;
         let of_cluster = |(id, address): (u64, &str)| {
             info.brokers.iter().any(|known| known.id.get() == id && known.address == address)
         };

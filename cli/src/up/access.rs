@@ -37,6 +37,11 @@ impl Access {
         format!("--cluster-secret-file={}", text(&self.secret_file))
     }
 
+    /// Returns the flags with which a broker finds the secret, and the key files that it must keep valid.
+    pub fn broker_flags(&self) -> [String; 2] {
+        [self.secret_flag(), format!("--client-keys-dir={}", text(&self.keys.0))]
+    }
+
     /// Returns the flags with which a client logs in with a built-in key.
     pub fn client_flags(&self, id: &str) -> [String; 2] {
         let (key, ca) = (self.keys.key_file(id), self.keys.ca_file(id));

@@ -205,7 +205,7 @@ fn with_access(services: &mut [Service], access: Option<&Access>) {
     let Some(access) = access else { return };
     for service in services {
         match service.stage {
-            STAGE_BROKERS => service.add_args([access.secret_flag()]),
+            STAGE_BROKERS => service.add_args(access.broker_flags()),
             STAGE_PRODUCERS => service.add_args(access.client_flags(PRODUCER_KEY)),
             _ if service.program.is_some() => service.add_args(access.client_flags(ROOT)),
             _ => service.add_args(access.client_flags(CONSUMER_KEY)),

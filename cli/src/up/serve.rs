@@ -124,6 +124,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
             STAGE_BROKERS,
             command(&[
                 "broker".to_owned(),
+                "--expect-consumer".to_owned(),
                 format!("--data-dir={}", in_dir("data")),
                 format!("--listen={}", args.listen),
                 format!("--listen-http={}", args.listen_http),

@@ -34,7 +34,7 @@ use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{self, Change, ClusterView, PartitionView};
+use crate::control::{self, AlertingCheck, Change, ClusterView, Obstacle, PartitionView};
 use crate::error::StoreError;
 use crate::partition::Outcome;
 use crate::read::newest;
@@ -56,11 +56,9 @@ pub struct Access {
 }
 
 impl Store {
-    /// Returns the reasons why this broker cannot serve clients properly, one sentence each. The list is empty if there
-    /// is no such reason.
-    #[must_use]
-    pub fn obstacles(&self) -> Vec<String> {
-        control::obstacles(self)
+    /// Returns the reasons why this broker is not ready. The list is empty if it is.
+    pub async fn obstacles(self: &Arc<Self>, alerting: AlertingCheck) -> Vec<Obstacle> {
+        control::obstacles(self, alerting).await
     }
 
     /// Returns the handle through which a client's requests reach this store.

@@ -66,7 +66,7 @@ pub async fn keep(store: Arc<Store>, data_dir: Arc<DataDir>, own: BrokerInfo) {
     stopping.run_until_cancelled(rounds).await;
 }
 
-fn groups(store: &Store) -> impl Iterator<Item = &Group> {
+pub(super) fn groups(store: &Store) -> impl Iterator<Item = &Group> {
     let partitions = store.partitions.iter().map(crate::partition::Partition::group);
     std::iter::once(store.sessions.group()).chain(partitions)
 }
@@ -126,8 +126,9 @@ impl Keeper {
     }
 
     /// Restarts this broker if a restart can repair its copy of a Raft group's log. A copy needs repair if it is
-    /// damaged, or if it stopped accepting writes, for example because the disk was full. A restart helps only if other
-    /// brokers have copies from which to fetch the missing entries.
+    /// damaged, or if it stopped accepting writes, for example after a failed fsync. Damage is repaired from the
+    /// copies of other brokers. A failed log needs no other copy: opening it rewrites and syncs all data that is not
+    /// known to be on the disk.
     fn renew_if_broken(&self, group: &Group) {
         let store = &self.store;
         if store.ending.borrow().is_some() {
@@ -141,10 +142,11 @@ impl Keeper {
             _ => return,
         };
         let id = group.id();
-        store.events.error(
-            "renew",
-            format!("{id} {why}: this broker restarts, to repair its copy from the other brokers"),
-        );
+        let purpose = match group.has_copies() {
+            true => "to repair its copy from the other brokers",
+            false => "to open the log again",
+        };
+        store.events.error("renew", format!("{id} {why}: this broker restarts, {purpose}"));
         store.ending.send_replace(Some(Ending::Renew));
     }
 

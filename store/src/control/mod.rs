@@ -10,14 +10,18 @@
 //! - `audit`: writes the audit log
 //! - `level`: decides when the cluster may write a newer version of the data format
 //! - `view`: the present state of the cluster, for users
-//! - `ready`: whether this broker can serve clients
+//! - `ready`: whether this broker accepts writes, and alerting works
+//! - `disk_errors`: reports a failed write or fsync after the restart that follows it
+//! - `built_in_keys`: keeps the keys of AKLight's own producer and consumer usable
 //!
 //! Every decision is a command in the metadata's log. The leaders of the Raft groups carry it out step by step, even if
 //! leaders change in the meantime.
 
 mod audit;
+mod built_in_keys;
 mod change;
 mod consumers;
+mod disk_errors;
 mod keeper;
 mod level;
 mod moves;
@@ -28,12 +32,14 @@ mod topics;
 mod view;
 
 pub use audit::keep_audit;
+pub use built_in_keys::maintain_built_in_keys;
 pub use change::{Change, change};
 pub use consumers::{expire_consumers, rewind_consumer};
+pub use disk_errors::{report_disk_error, save_disk_error};
 pub use keeper::keep;
 pub use level::{allow_accounts, allow_headers, allow_queues, allow_states};
 pub use moves::keep_queues;
-pub use ready::obstacles;
+pub use ready::{AlertingCheck, Obstacle, obstacles};
 pub use states::{keep_states, store_wills};
 pub use topics::change_topic;
 pub use view::{

@@ -1,24 +1,74 @@
-//! Checks whether a broker can serve clients, for its health check.
+//! Checks whether a broker accepts writes and whether alerting works, for its health check.
 
-use aklight_common::BrokerId;
+use std::sync::Arc;
 
+use aklight_common::limits::LINE_BYTES_MAX;
+use aklight_common::{BrokerId, Pattern};
+use serde::Deserialize;
+
+use super::keeper::groups;
+use crate::error::StoreError;
+use crate::read::newest::{newest, show};
+use crate::replication::off_the_runtime;
 use crate::store::Store;
 
-/// Returns the reasons why this broker cannot serve clients as it should, one sentence each; empty if it can.
-#[must_use]
-pub fn obstacles(store: &Store) -> Vec<String> {
-    if store.is_removed(store.broker) {
-        let text = "this broker was removed from the cluster, and stops when no group needs it";
-        return vec![text.to_owned()];
+/// The age, in microseconds, above which a consumer's status record shows that it makes no progress. A consumer that
+/// evaluates rules writes one every four seconds.
+const CONSUMER_TIMEOUT_US: u64 = 20_000_000;
+
+/// A reason why a broker is not ready.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    /// The kind of problem. The text names no file, account or host, so it may be shown without a login.
+    pub summary: &'static str,
+    /// What is affected, and the cause.
+    pub detail: String,
+}
+
+/// Whether readiness depends on alerting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlertingCheck {
+    /// It does not.
+    Skip,
+    /// A consumer must be working, unless there has never been one or all were forgotten.
+    IfKnown,
+    /// A consumer must be working.
+    Required,
+}
+
+/// Returns the reasons why this broker is not ready; empty if it is.
+pub async fn obstacles(store: &Arc<Store>, alerting: AlertingCheck) -> Vec<Obstacle> {
+    let mut obstacles = write_obstacles(store);
+    if alerting != AlertingCheck::Skip {
+        let (permit, store) = (store.readiness.clone().lock_owned().await, store.clone());
+        let checked = off_the_runtime(move || {
+            let _permit = permit;
+            alerting_problem(&store, alerting).map_err(std::io::Error::other)
+        });
+        let unreadable = |error| Some(format!("the consumers' records cannot be read: {error}"));
+        let summary = "alerting is down: no consumer is evaluating rules";
+        let problem = checked.await.unwrap_or_else(unreadable);
+        obstacles.extend(problem.map(|detail| Obstacle { summary, detail }));
     }
-    let partitions = store.partitions.iter().filter_map(|partition| {
-        let status = partition.status();
-        // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
-        let is_led = status.leader.is_some_and(|leader| store.pulse.is_alive(leader));
-        let why = status.failed.or_else(|| (!is_led).then(|| "no broker leads it".to_owned()))?;
-        Some(format!("partition {}: {why}", partition.id))
-    });
-    let mut obstacles: Vec<_> = partitions.collect();
+    obstacles
+}
+
+fn write_obstacles(store: &Store) -> Vec<Obstacle> {
+    let mut obstacles = Vec::new();
+    let mut add = |summary, detail| obstacles.push(Obstacle { summary, detail });
+    if store.is_removed(store.broker) {
+        let detail = "it stops when no group needs it".to_owned();
+        add("this broker was removed from the cluster", detail);
+        return obstacles;
+    }
+    for group in groups(store) {
+        if let Some(error) = group.status().failed {
+            let summary = "writes are refused: a log has failed, for example after a disk error";
+            add(summary, format!("{}: {error}", group.id()));
+        } else if let Err(error) = group.log().check_room(LINE_BYTES_MAX as u64) {
+            add("writes are refused: the disk is full", format!("{}: {error}", group.id()));
+        }
+    }
     // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
     // voters must be alive.
     let is_deserted = store.pulse.own().groups.iter().any(|group| {
@@ -26,8 +76,53 @@ pub fn obstacles(store: &Store) -> Vec<String> {
         !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
     });
     if is_deserted {
-        let text = "no majority of the brokers is alive: records cannot be stored";
-        obstacles.push(text.to_owned());
+        let detail = "`aklight cluster` shows which brokers do not answer".to_owned();
+        add("writes are refused: no majority of the brokers is alive", detail);
+    }
+    for partition in store.partitions.iter() {
+        let status = partition.status();
+        // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
+        let is_led = status.leader.is_some_and(|leader| store.pulse.is_alive(leader));
+        if !is_led && status.failed.is_none() {
+            let detail = format!("partition {}", partition.id);
+            add("writes are refused: a partition has no leader", detail);
+        }
     }
     obstacles
+}
+
+/// The part of a record in `consumers/{id}` that the check needs.
+#[derive(Default, Deserialize)]
+struct ConsumerStatus {
+    state: String,
+}
+
+/// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
+fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String>, StoreError> {
+    let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Broken(it.to_string()))?;
+    let mut records = newest(&store.partitions, &[pattern]);
+    records.sort_by_key(|record| std::cmp::Reverse(record.time_us));
+    let mut problem = None;
+    for record in records {
+        let mut status = None;
+        show(&store.partitions, std::slice::from_ref(&record), &mut |_, _, stored| {
+            status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
+        })?;
+        let ConsumerStatus { state } = status.unwrap_or_default();
+        // The broker's own timestamp is used, because a consumer's clock may be wrong.
+        let age_us = store.stamp.now_us().saturating_sub(record.time_us);
+        let is_recent = age_us <= CONSUMER_TIMEOUT_US;
+        if is_recent && state == "working" {
+            return Ok(None);
+        }
+        if problem.is_none() && state != "forgotten" {
+            let (topic, seconds) = (&record.topic, age_us / 1_000_000);
+            problem = Some(format!("the last record in {topic} is {seconds} s old"));
+        }
+        if problem.is_some() && !is_recent {
+            break;
+        }
+    }
+    let is_required = check == AlertingCheck::Required;
+    Ok(problem.or_else(|| is_required.then(|| "no consumer has reported yet".to_owned())))
 }

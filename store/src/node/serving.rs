@@ -54,6 +54,7 @@ impl Foundation<'_> {
             far_waits: Semaphore::new(FAR_WAITS_MAX),
             holders: parking_lot::Mutex::default(),
             costly: Costly::default(),
+            readiness: Arc::default(),
             broker: self.config.broker,
             address,
             events: self.events.clone(),

@@ -308,11 +308,12 @@ impl Group {
         !self.state.is_alone()
     }
 
-    /// Whether reopening this broker's copy of the log might make it writable again. This requires that other
-    /// brokers have copies and that the disk has room.
+    /// Whether reopening this broker's copy of the log might make it writable again. The disk must have room.
+    /// Without other copies, the log itself must have failed, because an entry that cannot be applied would fail again.
     #[must_use]
     pub fn may_be_renewed(&self) -> bool {
-        self.has_copies() && self.log.check_room(RENEWAL_BYTES).is_ok()
+        let is_repairable = self.has_copies() || self.log.health() != Health::Writable;
+        is_repairable && self.log.check_room(RENEWAL_BYTES).is_ok()
     }
 
     /// Whether a read of this broker's copy has found damage that can be repaired from another copy.

@@ -1,12 +1,14 @@
 //! Replies to health checks, and shows the latest events.
 
 use aklight_store::events::Event;
+use aklight_store::{AlertingCheck, Obstacle};
 use axum::Json;
-use axum::extract::State;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use jiff::Timestamp;
-use serde::Serialize;
-use utoipa::ToSchema;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 
@@ -41,25 +43,53 @@ pub(super) async fn alive() -> &'static str {
     "alive\n"
 }
 
-/// Says whether records can be stored and read.
-#[utoipa::path(get, path = "/readyz",
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ReadyQuery {
+    /// With `alerting`, only writes are checked. Use this to wait for the broker before its consumer is started.
+    #[param(inline)]
+    exclude: Option<Check>,
+}
+
+/// A check that can be excluded.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum Check {
+    Alerting,
+}
+
+/// Says whether records can be stored, and a consumer is evaluating rules.
+///
+/// A broker that has never had a consumer is ready without one, unless it was started with `--expect-consumer`.
+#[utoipa::path(get, path = "/readyz", params(ReadyQuery),
     responses((status = 200, body = String,
             description = "`ready`. A second line says if the broker was started with `--insecure`"),
+        (status = 400, body = String, description = "`exclude` names an unknown check"),
         (status = 503, body = String,
-            description = "The reasons why not, one on each line. A closed broker does not tell them")))]
-pub(super) async fn ready(State(shared): State<Shared>) -> (StatusCode, String) {
-    let starting = "this broker is starting: /debug/events says what it waits for";
-    let (status, mut text) = match shared.started.get().map(|store| store.obstacles()) {
-        None => (StatusCode::SERVICE_UNAVAILABLE, starting.to_owned()),
-        Some(obstacles) if obstacles.is_empty() => (StatusCode::OK, "ready".to_owned()),
-        Some(obstacles) if shared.gate.is_open() => {
-            (StatusCode::SERVICE_UNAVAILABLE, obstacles.join("\n"))
-        }
-        // A closed broker hides the reasons. This route needs no credential, and a reason may name files and offsets.
-        Some(_) => {
-            let text = "not ready: /cluster and /debug/events say why, with a key or a login";
-            (StatusCode::SERVICE_UNAVAILABLE, text.to_owned())
-        }
+            description = "The reasons why not, one on each line. A closed broker omits their details")))]
+pub(super) async fn ready(
+    State(shared): State<Shared>,
+    query: Result<Query<ReadyQuery>, QueryRejection>,
+) -> (StatusCode, String) {
+    let alerting = match query.map(|Query(query)| query.exclude) {
+        Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`\n".to_owned()),
+        Ok(Some(Check::Alerting)) => AlertingCheck::Skip,
+        Ok(None) if shared.config.expects_consumer => AlertingCheck::Required,
+        Ok(None) => AlertingCheck::IfKnown,
+    };
+    // A closed broker omits the details. This route needs no credential, and they name files and consumers.
+    let line = |Obstacle { summary, detail }| match shared.gate.is_open() {
+        true => format!("{summary} ({detail})"),
+        false => summary.to_owned(),
+    };
+    let mut reasons: Vec<_> = match shared.started.get() {
+        Some(store) => store.obstacles(alerting).await.into_iter().map(line).collect(),
+        None => vec!["this broker is starting: /debug/events says what it waits for".to_owned()],
+    };
+    reasons.dedup();
+    let (status, mut text) = match reasons.is_empty() {
+        true => (StatusCode::OK, "ready".to_owned()),
+        false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
     };
     if shared.config.is_insecure {
         text += "\ninsecure: this broker was started with --insecure, so every client may read and change everything";

@@ -85,6 +85,8 @@ pub(crate) struct Shown {
     #[schema(value_type = Limits)]
     limits: AccountLimits,
     has_password: bool,
+    /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
+    built_in: bool,
     /// Set if an administrator with limited rights has created the account.
     #[serde(skip_serializing_if = "Option::is_none")]
     created_by: Option<String>,
@@ -272,6 +274,7 @@ fn shown(account: &Account) -> Shown {
         rights: account.rights.clone(),
         limits: account.limits,
         has_password: account.has_password(),
+        built_in: account.is_built_in(),
         created_by: account.created_by.clone(),
         username: (account.kind == AccountKind::User).then(|| account.name.clone()),
         key: None,

@@ -178,10 +178,10 @@ export class Access {
 
   keys() {
     const reveal = ({ name, key }) => list.reveal(`This is the key ${name}. Keep it as secret as a password.`, key);
-    const cells = ({ name, rights }) => [
-      name,
+    const cells = ({ name, rights, built_in: isBuiltIn }) => [
+      [name, isBuiltIn ? el('small', {}, `built-in: used by AKLight’s own ${name}`) : null],
       chips(rights),
-      [this.button('Show', list, async () => reveal(await get(`auth/keys/${encodeURIComponent(name)}`))), this.deleteButton(list, name)],
+      [this.button('Show', list, async () => reveal(await get(`auth/keys/${encodeURIComponent(name)}`))), isBuiltIn ? null : this.deleteButton(list, name)],
     ];
     const list = new List({ title: 'Keys for programs', path: 'auth/keys', titles: ['Id', 'Rights'], cells });
     const submit = async ({ key, rights }) => {

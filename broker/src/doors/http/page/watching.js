@@ -5,7 +5,7 @@ import { act, forget } from './api.js';
 import { arrange, el, setAttribute, setText } from './dom.js';
 import { moment } from './format.js';
 
-export const NOBODY = 'No consumer is running, so no alerts are sent. Start one with: aklight consumer';
+export const NOBODY = 'No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer';
 
 const some = (number, what) => `${number} ${what}${number === 1 ? '' : 's'}`;
 

@@ -1,0 +1,81 @@
+//! Reports a failed write or fsync as a sample in `brokers/{id}/disk`, for the built-in rule `broker-disk-error`.
+//!
+//! A broker whose log has failed may be unable to store the sample. So it saves the error in its data directory when it
+//! shuts down, and stores the sample after the restart. The saved error is removed only when the alert has been
+//! resolved, so further errors and restarts in the meantime belong to the same alert.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::record::Record;
+use aklight_log::Health;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::keeper::groups;
+use crate::data_dir::DataDir;
+use crate::error::StoreError;
+use crate::replication::off_the_runtime;
+use crate::store::Store;
+use crate::writer::Writer;
+
+/// How long a broker must run without another error before the alert is resolved. A disk that fails every few minutes
+/// then causes one alert, and not one for each error.
+const RESOLVE_AFTER: Duration = Duration::from_secs(15 * 60);
+
+/// The pause before a sample that was not stored is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Returns the error after which one of the broker's logs refuses writes, if there is one.
+fn log_error(store: &Store) -> Option<String> {
+    groups(store).find_map(|group| match group.log().health() {
+        Health::Failed(error) => Some(error),
+        Health::Writable => None,
+    })
+}
+
+/// Saves the error of a failed log for the next start. Does nothing if no log has failed.
+pub async fn save_disk_error(store: &Store, data_dir: Arc<DataDir>) {
+    let Some(error) = log_error(store) else { return };
+    if let Err(error) = off_the_runtime(move || data_dir.set_disk_error(Some(&error))).await {
+        tracing::warn!(%error, "cannot save the disk error, so no alert will report it");
+    }
+}
+
+/// Reports the error that was saved before this start, and later resolves the alert.
+pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
+    let report = async {
+        let Some(error) = data_dir.disk_error() else { return };
+        let text = format!("the logs were reopened after a disk error; check the disk: {error}");
+        store.events.warn("disk", text);
+        store_sample(&store, Some(&error)).await;
+        sleep(RESOLVE_AFTER).await;
+        if log_error(&store).is_some() {
+            return;
+        }
+        store_sample(&store, None).await;
+        if let Err(error) = off_the_runtime(move || data_dir.set_disk_error(None)).await {
+            tracing::warn!(%error, "cannot remove the saved disk error: the next start reports it again");
+        }
+    };
+    store.stopping.run_until_cancelled(report).await;
+}
+
+async fn store_sample(store: &Arc<Store>, error: Option<&str>) {
+    while let Err(error) = try_store_sample(store, error).await {
+        tracing::debug!(%error, "the sample about a disk error is not stored yet");
+        sleep(RETRY).await;
+    }
+}
+
+async fn try_store_sample(store: &Arc<Store>, error: Option<&str>) -> Result<(), StoreError> {
+    let topic = format!("brokers/{}/disk", store.broker);
+    let (ts, value) = (store.stamp.now_us() / 1000, u8::from(error.is_some()));
+    let payload = json!({ "ts": ts, "value": value, "error": error }).to_string();
+    let mut writer = Writer::new(store.clone(), None);
+    writer.add(&Record::new(&topic, topic.as_bytes(), payload.as_bytes()))?;
+    for ticket in writer.hand_in().await {
+        ticket.settled().await?;
+    }
+    Ok(())
+}
