@@ -2,6 +2,7 @@
 //! at once.
 
 mod doors;
+mod peers;
 mod security;
 
 use std::net::{IpAddr, SocketAddr};
@@ -19,6 +20,7 @@ use clap::{Args, ValueEnum};
 
 use doors::address;
 pub use doors::{DoorArgs, DoorConfig};
+use peers::{peers_in, port_of};
 pub(crate) use security::host_of;
 pub use security::{SecurityArgs, TlsMode};
 
@@ -442,11 +444,6 @@ fn http_beside(listen: SocketAddr, wrong: &mut Vec<String>) -> Option<SocketAddr
     port.map(|port| SocketAddr::new(listen.ip(), port))
 }
 
-/// Returns the port in the address of a broker.
-fn port_of(peer: &Peer) -> Option<u16> {
-    peer.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok())
-}
-
 /// Returns an error text if some peers are on other machines, but only this machine can connect to `listen_peer`.
 fn out_of_reach(listen_peer: SocketAddr, peers: &[Peer]) -> Option<String> {
     let elsewhere = peers.iter().find(|peer| !is_local(&peer.address))?;
@@ -468,44 +465,6 @@ pub(crate) fn is_local(place: &str) -> bool {
 /// recognizes `::ffff:127.0.0.1`.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
-}
-
-/// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `me`.
-fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
-    let mut peers: Vec<Peer> = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let peer = part.split_once('@').and_then(|(id, address)| {
-            let id = id.parse().ok().filter(|id| *id > 0)?;
-            let (host, port) = address.rsplit_once(':')?;
-            let valid = !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0);
-            valid.then(|| Peer { id: BrokerId(id), address: address.to_owned() })
-        });
-        let peer = peer.ok_or_else(|| {
-            format!("--peers: {part} is not a broker: write ID@HOST:PORT, as in 1@broker1:7090")
-        })?;
-        if peers.iter().any(|known| known.id == peer.id) {
-            return Err(format!("--peers names broker {} twice", peer.id));
-        }
-        if let Some(known) = peers.iter().find(|known| known.address == peer.address) {
-            return Err(format!(
-                "--peers gives brokers {} and {} the same address, {}: each broker needs its own address",
-                known.id, peer.id, peer.address
-            ));
-        }
-        peers.push(peer);
-    }
-    if peers.is_empty() {
-        // An empty list is probably an empty variable in a start script. If it were accepted, each broker would become
-        // a cluster of its own.
-        return Err("--peers is empty: write ID@HOST:PORT for each broker, or omit the flag for a single broker".to_owned());
-    }
-    if !peers.iter().any(|peer| peer.id == me) {
-        return Err(format!(
-            "--peers does not contain broker {me}, which is this broker (--node-id): list all brokers, including this one"
-        ));
-    }
-    peers.sort_by_key(|peer| peer.id);
-    Ok(peers)
 }
 
 #[cfg(test)]
