@@ -116,6 +116,7 @@ impl Intake {
 
     /// Reads until the client sends QUIT or closes its side, or the connection ends in another way. Returns the socket.
     pub(super) async fn read(mut self) -> Reading {
+        let mut may_be_http = true;
         loop {
             match self.fill().await {
                 Ok(0) => return self.socket,
@@ -137,6 +138,15 @@ impl Intake {
                     return self.socket;
                 }
             };
+            if may_be_http {
+                let start = self.cutter.buffer();
+                may_be_http = start.len() < refusal::HTTP_START_BYTES && !start.contains(&b'\n');
+                if let Some(error) = refusal::of_http(start) {
+                    // If this fails, the connection is ending anyway.
+                    let _ = self.queue_refusal(error).await;
+                    return self.socket;
+                }
+            }
             if self.take_lines().await.is_err() {
                 return self.socket;
             }

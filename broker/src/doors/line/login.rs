@@ -67,6 +67,9 @@ impl Login<'_> {
     async fn run(&mut self, reading: &mut Reading) -> io::Result<Option<Admitted>> {
         for _ in 0..OTHER_LINES_MAX {
             let Some(line) = self.line(reading).await? else { break };
+            if let Some(error) = refusal::of_http(&line) {
+                return self.say(&Reply::Err(error)).await.map(|()| None);
+            }
             match Command::decode(&line) {
                 Ok(Command::Auth { token }) => return self.auth(token).await,
                 Ok(Command::Quit) => return self.say(&Reply::Bye).await.map(|()| None),
