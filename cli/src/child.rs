@@ -9,6 +9,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use aklight_consumer::ConsumerArgs;
+use aklight_producer::ProducerArgs;
+use clap::Args as _;
 use nix::errno::Errno;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, Signal};
@@ -41,6 +44,19 @@ pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Comm
     command
 }
 
+/// Removes the secret settings of producers and consumers, such as the URL of a webhook, from the environment of
+/// `command`. A setting is secret if `--help` hides its value.
+pub fn without_secrets(mut command: Command) -> Command {
+    for augment in [ConsumerArgs::augment_args, ProducerArgs::augment_args] {
+        let settings = augment(clap::Command::new("settings"));
+        let secrets = settings.get_arguments().filter(|arg| arg.is_hide_env_values_set());
+        for variable in secrets.filter_map(clap::Arg::get_env) {
+            command.env_remove(variable);
+        }
+    }
+    command
+}
+
 /// Configures `command` so that the kernel sends its process the signal `on_our_death` when this process dies.
 pub fn tie(command: &mut Command, on_our_death: Signal) {
     let parent = getpid();
@@ -60,5 +76,24 @@ pub fn tie(command: &mut Command, on_our_death: Signal) {
     #[expect(unsafe_code, reason = "the death signal can be set only there")]
     unsafe {
         command.pre_exec(before_exec);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_secrets_of_channels_and_exporters_are_withheld() {
+        let mut command = Command::new("env");
+        for name in
+            ["AKLIGHT_WEBHOOK_URL", "AKLIGHT_SMTP_URL", "TWILIO_AUTH_TOKEN", "AKLIGHT_SCRAPE"]
+        {
+            command.env(name, "canary");
+        }
+        command.env("AKLIGHT_BROKERS", "kept");
+        let output = without_secrets(command).output().expect("ran");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains("AKLIGHT_BROKERS=kept") && !printed.contains("=canary"));
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. These rules depend on the
 //! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
-//! it has checked.
+//! it has checked. The same rules apply to a password in the body of a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -219,7 +219,9 @@ impl Http {
         body: Option<&Value>,
         patience: Duration,
     ) -> Result<Response, Failure> {
-        let mut request = self.request(address, method, path).await?.timeout(patience);
+        let has_password = body.is_some_and(|body| body.get("password").is_some());
+        let mut request =
+            self.request(address, method, path, has_password).await?.timeout(patience);
         if let Some(body) = body {
             request = request.json(body);
         }
@@ -240,6 +242,7 @@ impl Http {
         address: &str,
         method: Method,
         path: &str,
+        has_password: bool,
     ) -> Result<RequestBuilder, Failure> {
         let login = self.login.at(&[address.to_owned()]).await.map_err(Failure::Refused)?;
         let credentials = login.read().map_err(|error| Failure::login(address, error))?;
@@ -250,6 +253,10 @@ impl Http {
         let mut key = None;
         for peer in &peers {
             key = credentials.key_for(peer.ip()).map_err(|error| Failure::login(address, error))?;
+            if has_password {
+                let checked = credentials.check_transport("password", peer.ip());
+                checked.map_err(|LoginError(text)| Failure::Refused(anyhow::anyhow!(text)))?;
+            }
         }
         // Brokers are asked directly, even if the environment names a proxy.
         let client = Client::builder().no_proxy().redirect(Policy::none());

@@ -1,5 +1,6 @@
 //! The settings of a producer: its flags, their environment variables, and the values that result from them.
 
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -99,6 +100,7 @@ pub struct ProducerArgs {
         env = "AKLIGHT_SCRAPE",
         value_name = "[JOB=]URL",
         value_delimiter = ',',
+        value_parser = ScrapeParser,
         hide_env_values = true
     )]
     pub scrape: Vec<Given>,
@@ -136,6 +138,26 @@ pub struct Brokers(pub Vec<String>);
 
 fn brokers(list: &str) -> Result<Brokers, BrokersError> {
     parse_brokers(list).map(Brokers)
+}
+
+/// Parses `--scrape`. Unlike clap's own parsers, it does not repeat an invalid value, which may contain a password.
+#[derive(Clone)]
+struct ScrapeParser;
+
+impl clap::builder::TypedValueParser for ScrapeParser {
+    type Value = Given;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Given, clap::Error> {
+        value.to_string_lossy().parse().map_err(|advice| {
+            let text = format!("invalid value for --scrape (AKLIGHT_SCRAPE): {advice}\n");
+            clap::Error::raw(clap::error::ErrorKind::ValueValidation, text).with_cmd(command)
+        })
+    }
 }
 
 fn id(text: &str) -> Result<String, String> {

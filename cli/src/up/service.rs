@@ -88,7 +88,10 @@ impl Service {
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
         self.due_ms = None;
         let mut command = match &self.program {
-            Some(program) => child::command_of(program, &self.args, Signal::SIGTERM),
+            // The jobs server and its workers pass their environment to the programs of users.
+            Some(program) => {
+                child::without_secrets(child::command_of(program, &self.args, Signal::SIGTERM))
+            }
             None => child::command(&self.args, Signal::SIGTERM),
         };
         let mut child = command

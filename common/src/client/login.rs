@@ -200,13 +200,21 @@ impl Credentials {
     /// # Errors
     /// When the key would cross a network in clear text.
     pub fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
-        let is_safe = self.trust.is_some() || peer.to_canonical().is_loopback();
-        match &self.key {
-            Some(_) if !is_safe && !self.allows_plain_key => Err(LoginError(format!(
-                "the key is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --plain-key"
-            ))),
-            key => Ok(key.as_ref().map(|key| key.0.as_str())),
+        let Some(key) = &self.key else { return Ok(None) };
+        self.check_transport("key", peer).map(|()| Some(key.0.as_str()))
+    }
+
+    /// Checks that a secret may be sent to the address `peer`. `kind` names the secret in the error, as in `password`.
+    ///
+    /// # Errors
+    /// When the secret would cross a network in clear text, and the user has not allowed that.
+    pub fn check_transport(&self, kind: &str, peer: IpAddr) -> Result<(), LoginError> {
+        if self.trust.is_some() || peer.to_canonical().is_loopback() || self.allows_plain_key {
+            return Ok(());
         }
+        Err(LoginError(format!(
+            "the {kind} is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --plain-key"
+        )))
     }
 
     /// Returns the id of the key, or `None` for a token. A token (JWT) begins with `eyJ`, the base64 of `{"`.
