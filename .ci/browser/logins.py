@@ -66,6 +66,7 @@ def follows_a_link(tab, link, picture):
     expect("the link is not in the tab's history", "login=" not in json.dumps([one["url"] for one in tab.call("Page.getNavigationHistory")["entries"]]))
     [cookie] = tab.call("Network.getCookies")["cookies"]
     expect("the cookie is HttpOnly and SameSite=Strict", cookie["httpOnly"] and cookie["sameSite"] == "Strict" and not tab.run("document.cookie"))
+    expect("the cookie alone gives no data", tab.run("fetch('auth/keys/producer').then(a => a.status)") == 401)
     tab.run(f"window.before = document.querySelector('main > *'); location.hash = '{link}'")
     shows(tab, "a used link does not disturb a browser that is logged in", f"!before.isConnected && {logged_in('root')} && {LIVE}")
 
@@ -112,7 +113,7 @@ def uses_passwords(tab, broker, used, picture):
     tab.click(".access summary")
     submit(tab, "password", password=PASSWORD, new_password=NEW_PASSWORD)
     shows(tab, "a user who changes the password stays logged in", f"!window.isOld && {logged_in('ada')} && {LIVE}")
-    tab.run("fetch('api/alerts/actions', {method: 'POST', headers: {'Content-Type': 'application/json'}, body: JSON.stringify({action: 'test', rule: '+', match: '#'})}).then(a => a.text())")
+    tab.run("import('./page/api.js').then(api => api.act({action: 'test', rule: '+', match: '#'}))")
     token = ask(broker, "POST", "auth/login", {"username": "ada", "password": NEW_PASSWORD})["access_token"]
     [action] = ask(broker, "GET", "api/last?match=actions/alerts", token=token)["records"]
     expect("an action has the account's name", action["payload"]["by"] == "ada")
@@ -137,6 +138,15 @@ def has_narrow_rights(tab, broker, link, picture):
     shows(tab, "only an administrator sees users and keys", f"{row('sessions', 'bob')} && document.querySelectorAll('[data-list]').length === 1")
 
 
+def uses_swagger_ui(tab, broker):
+    tab.call("Page.navigate", url=f"{broker.url}docs")
+    operation = "[id$=get_auth_me]"
+    for button in (".opblock-summary-control", ".try-out__btn", ".execute"):
+        tab.wait(f"{button} is shown", f"!!document.querySelector('{operation} {button}')")
+        tab.run(f"document.querySelector('{operation} {button}').click()")
+    shows(tab, "Swagger UI uses the session", f"!!document.querySelector('{operation} .live-responses-table')?.innerText.includes('bob')")
+
+
 def closed(browser, broker, link, folder):
     """`link` is the part of root's link that begins with `#`. Pictures are written to `folder`, if it is given."""
     tab = chromium.Tab(browser, f"{broker.url}#/cluster")
@@ -147,6 +157,7 @@ def closed(browser, broker, link, folder):
     has_narrow_rights(tab, broker, link_of_bob, picture)
     errors = [text for text in tab.errors() if not any(refusal in text for refusal in REFUSALS)]
     expect(f"no exceptions, and no violations of the page's policy: {errors}", not errors)
+    uses_swagger_ui(tab, broker)
     tab.close()
 
 

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use serde::{Deserialize, Serialize};
 
 use crate::denial::Denial;
+use crate::ids::{NAME_BYTES_MAX, is_account_name};
 use crate::rights::{Grant, Rights};
 use crate::secret::random_bytes;
 
@@ -23,9 +24,6 @@ pub(crate) const ANYBODY: &str = "anybody";
 
 /// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
 pub(crate) const ACCOUNTS_MAX: usize = 10_000;
-
-/// The maximum length of a name in bytes. A name must be short enough to be the prefix of a client id.
-const NAME_BYTES_MAX: usize = 64;
 
 /// How an account logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,10 +156,7 @@ fn random_number() -> u64 {
 /// When the text is not a valid name. The error does not repeat the text, which may be a password in the wrong field.
 pub(crate) fn normal_name(text: &str) -> Result<String, Denial> {
     let name = text.trim().to_ascii_lowercase();
-    let is_valid = name.len() <= NAME_BYTES_MAX
-        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
-    is_valid.then_some(name).ok_or_else(|| {
+    is_account_name(&name).then_some(name).ok_or_else(|| {
         Denial::Invalid(format!(
             "a name begins with a letter or digit, and has at most {NAME_BYTES_MAX} letters, digits and the signs . _ - @"
         ))

@@ -67,8 +67,13 @@ pub enum Credential<'a> {
     Signed(&'a Signature),
     /// An access token.
     Token(&'a str),
-    /// The token in a browser's cookie.
-    Session(&'a str),
+    /// The session of a browser.
+    Session {
+        /// The token in the cookie. A browser sends it to every port of the host, so it proves nothing by itself.
+        token: &'a str,
+        /// The secret that the page keeps in the storage of its own origin.
+        secret: &'a str,
+    },
 }
 
 impl<'a> Credential<'a> {
@@ -232,7 +237,11 @@ impl Gate {
                 })?
             }
             Credential::Token(token) => self.token(&view, token, Purpose::Access)?,
-            Credential::Session(token) => self.token(&view, token, Purpose::Session)?,
+            Credential::Session { token, secret } => {
+                let identity = self.token(&view, token, Purpose::Session)?;
+                check_session_secret(&view, &identity, secret)?;
+                identity
+            }
         };
         let caller = self.caller(identity, attempt.from)?;
         self.known.audit.admitted(caller.name(), attempt.from, "connect");
@@ -260,7 +269,7 @@ impl Gate {
             Credential::Key { id, .. } => self.existing(id),
             Credential::Signed(signature) => self.existing(&signature.id),
             Credential::Token(token) => Some(signed(token, Purpose::Access)?.0.sub),
-            Credential::Session(token) => Some(signed(token, Purpose::Session)?.0.sub),
+            Credential::Session { token, .. } => Some(signed(token, Purpose::Session)?.0.sub),
         }
     }
 
@@ -333,6 +342,22 @@ impl UsedLink {
     #[must_use]
     pub fn again() -> Denial {
         Denial::unauthorized("the link was already used: `aklight login-link` prints a new one")
+    }
+}
+
+fn check_session_secret(view: &View, session: &Identity, presented: &str) -> Result<(), Denial> {
+    let signer = view.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
+    let expected =
+        signer.zip(session.token.as_ref()).map(|(signer, token)| signer.of_session(&token.id));
+    match expected {
+        Some(expected)
+            if verify_slices_are_equal(expected.as_bytes(), presented.as_bytes()).is_ok() =>
+        {
+            Ok(())
+        }
+        _ => Err(Denial::unauthorized(
+            "the session's secret does not match its cookie: log in again",
+        )),
     }
 }
 

@@ -63,6 +63,8 @@ pub struct NewSession {
     pub change: DirectoryChange,
     /// The token for the browser's cookie. It is valid once the change is applied.
     pub token: String,
+    /// The secret without which the token is refused.
+    pub secret: String,
 }
 
 impl Caller {
@@ -302,11 +304,12 @@ impl Caller {
     /// When the caller has presented a token.
     pub fn new_session(&self, link: Option<UsedLink>) -> Result<NewSession, Denial> {
         let claims = self.claims(Purpose::Session)?;
-        let token = claims.sign(&self.known.view().secrets);
+        let secrets = self.known.view().secrets;
+        let (token, secret) = (claims.sign(&secrets), secrets.current().of_session(&claims.jti));
         let Claims { jti: id, sub: name, iat: since, exp: until, .. } = claims;
         let session = Session { id, name, from: self.address.to_canonical(), since, until };
         let link = link.map(|UsedLink { id, until }| (id, until));
-        Ok(NewSession { change: DirectoryChange::LogIn { session, link }, token })
+        Ok(NewSession { change: DirectoryChange::LogIn { session, link }, token, secret })
     }
 
     /// Returns the id of the session with which the caller has authenticated.

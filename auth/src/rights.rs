@@ -6,7 +6,8 @@
 //! | `write PATTERN` | to store records there |
 //! | `work PATTERN` | to take work from the queues whose names match |
 //! | `admin PATTERN` | to manage accounts whose topics lie within the pattern; `admin #` also to change the cluster |
-//! | `producer ID`, `consumer ID` | to use an id that has sequences or positions; a final `*` stands for any ending |
+//! | `producer ID`, `consumer ID` | to use an id that has sequences or positions; a final `*` stands for any ending, within the limits of `ids` |
+//! | `machine NAME` | to report as the producer `NAME`, with its series (`machine`) |
 //! | `admin`, `viewer`, `producer`, `consumer` | a role: the rights in [`ROLES`] |
 //!
 //! An account stores a role by its name, so the role gains the rights that a later release adds to it.
@@ -21,6 +22,8 @@ use aklight_common::wire::command::check_client_id;
 use serde::{Deserialize, Serialize};
 
 use crate::denial::Denial;
+use crate::ids::Ids;
+use crate::machine::Machine;
 
 /// The roles, and the rights of each.
 const ROLES: [(&str, &[&str]); 4] = [
@@ -97,28 +100,12 @@ enum Right {
     Topics(Permission, Pattern),
     Producer(Ids),
     Consumer(Ids),
-}
-
-/// The producer or consumer ids that a right covers: one id or, if the text ends in `*`, all ids with that prefix.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Ids(String);
-
-impl Ids {
-    fn has(&self, id: &str) -> bool {
-        self.0.strip_suffix('*').map_or(self.0 == id, |prefix| id.starts_with(prefix))
-    }
-
-    fn covers(&self, other: &Self) -> bool {
-        match other.0.strip_suffix('*') {
-            Some(prefix) => self.0.ends_with('*') && self.has(prefix),
-            None => self.has(&other.0),
-        }
-    }
+    Machine(Machine),
 }
 
 impl Right {
     fn parse(text: &str) -> Result<Self, String> {
-        const FORMS: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id";
+        const FORMS: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or machine and a name";
         let (word, object) = text.split_once(' ').ok_or(FORMS)?;
         let object = object.trim_start();
         let ids = || match check_client_id(object.as_bytes()) {
@@ -136,6 +123,7 @@ impl Right {
             }
             None if word == "producer" => ids().map(Self::Producer),
             None if word == "consumer" => ids().map(Self::Consumer),
+            None if word == "machine" => Machine::new(object).map(Self::Machine),
             None => Err(FORMS.to_owned()),
         }
     }
@@ -147,15 +135,27 @@ impl Right {
             }
             (Self::Producer(held), Self::Producer(wanted))
             | (Self::Consumer(held), Self::Consumer(wanted)) => held.covers(wanted),
+            (Self::Machine(held), Self::Machine(wanted)) => held == wanted,
             _ => false,
         }
     }
 }
 
 impl Grant {
+    /// Whether this is a right `machine NAME`, which older releases cannot read.
+    #[must_use]
+    pub const fn is_machine(&self) -> bool {
+        matches!(self.0, Granted::Right(Right::Machine(_)))
+    }
+
     fn rights(&self) -> Vec<Right> {
         match &self.0 {
             Granted::Role(_, rights) => rights.iter().flat_map(|text| Right::parse(text)).collect(),
+            Granted::Right(right @ Right::Machine(machine)) => {
+                let writes =
+                    machine.topics().map(|topics| Right::Topics(Permission::Write, topics));
+                writes.chain([right.clone()]).collect()
+            }
             Granted::Right(right) => vec![right.clone()],
         }
     }
@@ -185,6 +185,7 @@ impl fmt::Display for Grant {
             }
             Granted::Right(Right::Producer(Ids(ids))) => write!(f, "producer {ids}"),
             Granted::Right(Right::Consumer(Ids(ids))) => write!(f, "consumer {ids}"),
+            Granted::Right(Right::Machine(machine)) => write!(f, "machine {}", machine.name()),
         }
     }
 }
@@ -212,6 +213,9 @@ struct Held {
     rights: Vec<Right>,
     /// The prefix of the ids that the account may use without a right: its name and a colon.
     own_ids: String,
+    /// Whether the account has all rights of the role `admin`. It may then use and grant every id, because it can get
+    /// the credentials of every account anyway.
+    is_administrator: bool,
     // The patterns of the `read` and `write` rights, compiled for fast matching.
     reads: Vec<Matcher>,
     writes: Vec<Matcher>,
@@ -226,7 +230,11 @@ impl Rights {
         let rights: Vec<_> = grants.iter().flat_map(Grant::rights).collect();
         let matchers = |permission| patterns(&rights, permission).map(Matcher::new).collect();
         let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
-        Self(Some(Arc::new(Held { rights, own_ids: format!("{name}:"), reads, writes })))
+        let is_held = |right: &Right| rights.iter().any(|own| own.covers(right));
+        let is_administrator =
+            "admin".parse().is_ok_and(|role: Grant| role.rights().iter().all(is_held));
+        let own_ids = format!("{name}:");
+        Self(Some(Arc::new(Held { rights, own_ids, is_administrator, reads, writes })))
     }
 
     /// Whether everything is allowed.
@@ -254,6 +262,27 @@ impl Rights {
     #[must_use]
     pub fn may_write(&self, topic: &[u8]) -> bool {
         self.0.as_ref().is_none_or(|held| held.writes.iter().any(|write| write.matches(topic)))
+            || self.machines().any(|machine| machine.has_series_topic(topic))
+    }
+
+    /// Whether a record is a sample of a series of the caller's machine. Call it if [`Self::may_write`] refuses the
+    /// topic: a topic holds only the beginning of a long label `instance`, so the machine's name may be missing there.
+    #[must_use]
+    pub fn may_write_series(&self, topic: &str, payload: &[u8]) -> bool {
+        self.machines().any(|machine| machine.has_series_record(topic, payload))
+    }
+
+    /// Returns the name in the caller's first right `machine NAME`.
+    #[must_use]
+    pub fn machine(&self) -> Option<&str> {
+        self.machines().next().map(Machine::name)
+    }
+
+    fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.0.iter().flat_map(|held| &held.rights).filter_map(|right| match right {
+            Right::Machine(machine) => Some(machine),
+            _ => None,
+        })
     }
 
     /// Whether work may be taken from the queue with this name.
@@ -266,7 +295,11 @@ impl Rights {
     /// Whether the caller may send records under this producer id, and so advance the id's sequence numbers.
     #[must_use]
     pub fn may_produce_as(&self, id: &str) -> bool {
-        self.may_use(id, |right| matches!(right, Right::Producer(ids) if ids.has(id)))
+        self.may_use(id, |right| match right {
+            Right::Producer(ids) => ids.has(id),
+            Right::Machine(machine) => machine.has_producer(id),
+            _ => false,
+        })
     }
 
     /// Whether the caller may use this consumer id and the read positions that are stored under it.
@@ -281,13 +314,13 @@ impl Rights {
     pub fn own_consumer_prefix(&self, id: &str) -> Option<&str> {
         let Held { rights, own_ids, .. } = &**self.0.as_ref()?;
         let is_granted =
-            rights.iter().any(|right| matches!(right, Right::Consumer(ids) if ids.has(id)));
+            rights.iter().any(|right| matches!(right, Right::Consumer(ids) if ids.matches(id)));
         (!is_granted && id.starts_with(own_ids)).then_some(own_ids)
     }
 
     fn may_use(&self, id: &str, allows: impl Fn(&Right) -> bool) -> bool {
         let Some(held) = &self.0 else { return true };
-        id.starts_with(&held.own_ids) || held.rights.iter().any(allows)
+        held.is_administrator || id.starts_with(&held.own_ids) || held.rights.iter().any(allows)
     }
 
     /// Whether the caller has a single right that grants `permission` for all topics that `pattern` matches.
@@ -331,7 +364,9 @@ impl Rights {
         grant.rights().iter().all(|right| {
             let manages = match right {
                 Right::Topics(_, topics) => manages_all || self.has(Permission::Admin, topics),
+                _ if held.is_administrator => return true,
                 Right::Producer(_) | Right::Consumer(_) => self.manages_accounts(),
+                Right::Machine(_) => manages_all,
             };
             manages && held.rights.iter().any(|own| own.covers(right))
         })
@@ -394,6 +429,23 @@ mod tests {
         assert!(!held.may_produce_as("c1") && !held.may_produce_as("shop"));
         assert!(held.may_consume_as("c1") && held.may_consume_as("shop:x"));
         assert!(!held.may_consume_as("c10") && !held.may_consume_as("web-1"));
+    }
+
+    #[test]
+    fn only_a_full_administrator_grants_reserved_ids_and_machines() {
+        let limited = rights(&["admin #", "write #", "producer *", "consumer *"]);
+        for text in
+            ["producer ops:*", "producer ops:1", "consumer ops:c*", "producer jobs.*", "machine m"]
+        {
+            assert_eq!(grant(text).to_string(), text);
+            assert!(!limited.may_grant(&grant(text)) && rights(&["admin"]).may_grant(&grant(text)));
+        }
+        assert!(limited.may_grant(&grant("producer ops*")));
+        assert!(!rights(&["producer ops*"]).may_produce_as("ops:1"));
+        assert_eq!(limited.own_consumer_prefix("shop:1"), None, "`consumer *` lifts the limit");
+        for wrong in ["machine a/b", "machine +", "machine a*", "machine a@b", "machine a:1"] {
+            assert!(wrong.parse::<Grant>().is_err(), "{wrong}");
+        }
     }
 
     #[test]

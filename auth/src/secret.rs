@@ -77,6 +77,11 @@ impl Secret {
         derive(&self.bytes, label)
     }
 
+    /// Derives the secret that a browser must present together with the token of the session `id`.
+    pub(crate) fn of_session(&self, id: &str) -> String {
+        URL_SAFE_NO_PAD.encode(self.derive(&format!("session {id}")))
+    }
+
     /// Derives the secret part of the client key `id` from this cluster secret.
     pub(crate) fn of_key(&self, id: &str, generation: u64) -> String {
         // The generation has a fixed length, so two different pairs never give the same input.

@@ -181,13 +181,14 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
     let [first, second] =
         [(); 2].map(|()| token(broker.secrets.login_link("http://a/", broker.now())));
     assert!(is_unauthorized(broker.with(&first)));
-    assert!(is_unauthorized(broker.admit(Credential::Session(&first))));
+    assert!(is_unauthorized(broker.admit(Credential::Session { token: &first, secret: "" })));
 
     let (caller, link) = broker.gate.follow_link(HERE, &first).expect("followed");
     let session = caller.new_session(Some(link)).expect("a session");
-    assert!(is_unauthorized(broker.admit(Credential::Session(&session.token))), "not stored yet");
+    let credential = Credential::Session { token: &session.token, secret: &session.secret };
+    assert!(is_unauthorized(broker.admit(credential)), "not stored yet");
     broker.apply(Ok(session.change));
-    let browser = broker.admit(Credential::Session(&session.token)).expect("logged in");
+    let browser = broker.admit(credential).expect("logged in");
     assert!(is_unauthorized(broker.with(&session.token)));
     assert!(is_unauthorized(broker.gate.follow_link(HERE, &session.token)));
 

@@ -67,8 +67,13 @@ impl Answer {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 
-    /// Returns the header with which a browser would send the cookie of this answer.
+    /// Returns the headers with which the page would present the session of this answer.
     fn cookie(&self) -> String {
+        format!("X-AKLight-Session: {}\r\n{}", self.field("session_secret"), self.bare_cookie())
+    }
+
+    /// Returns the header that a browser sends to every port of the host.
+    fn bare_cookie(&self) -> String {
         let cookie = self.header("set-cookie").and_then(|cookie| cookie.split(';').next());
         format!("Cookie: other=1; aklight_other=x; {}\r\n", cookie.expect("a cookie"))
     }
@@ -539,7 +544,7 @@ fn what_people_do_is_stored_under_their_name_and_not_by_halves() {
     site.tell("POST /api/alerts/actions", &ada, action).with(200);
     let stored = site.ask("GET /api/last?match=actions/alerts", &ada).json();
     assert_eq!(stored["records"][0]["payload"]["by"], "ada");
-    site.wait_for_audit("ada", "act on alerts: acknowledged: cpu for #", true);
+    site.wait_for_audit("ada", "act on alerts: acknowledge cpu for #", true);
 
     // Each of these keys has one of the two rights that it takes to forget a consumer.
     let (id, topic) = (["consumer *", "write metrics/a"], ["write consumers/#"]);
@@ -674,7 +679,7 @@ fn a_secret_appears_in_no_answer_log_line_or_file() {
     let (link, cookie, token) = (site.link_token("ada"), ada.cookie(), ada.field("access_token"));
     let secret_of = |text: &str| text.trim().rsplit('.').next().expect("a secret").to_owned();
     let mut canaries = [&root, &key, &link, &cookie, &token].map(|text| secret_of(text)).to_vec();
-    canaries.push(PASSWORD.to_owned());
+    canaries.extend([PASSWORD.to_owned(), ada.field("session_secret")]);
     let mut said = String::new();
     let mut keep = |answer: Answer| said += &(answer.head + &answer.text);
     for canary in &canaries {
@@ -736,4 +741,36 @@ fn on_an_open_broker_everybody_registers_and_logs_in() {
     site.raw("POST /oauth/token", "", "grant_type=client_credentials").with(200);
     let insecure = Site::start(&["--insecure"]);
     assert!(insecure.ask("GET /readyz", "").text.contains("--insecure"));
+}
+
+#[test]
+fn the_cookie_alone_is_no_credential() {
+    let site = Site::closed();
+    let (ada, bob) = (site.user("ada", &["admin"]), site.user("bob", &["viewer"]));
+    let cookie = ada.bare_cookie();
+    site.tell("POST /auth/keys", &cookie, json!({"id": "x", "rights": ["admin"]})).with(401);
+    for request in ["GET /auth/keys/producer", "GET /api/last?match=%23", "POST /auth/logout"] {
+        site.ask(request, &cookie).with(401);
+    }
+    let header = |secret: &str| format!("X-AKLight-Session: {secret}\r\n");
+    for secret in ["", &bob.field("session_secret")] {
+        site.ask("GET /auth/me", &(header(secret) + &cookie)).with(401);
+    }
+    site.ask("GET /auth/me", &header(&ada.field("session_secret"))).with(401);
+    site.ask("GET /auth/keys/producer", &ada.cookie()).with(200);
+}
+
+#[test]
+fn logins_at_two_ports_of_a_host_do_not_replace_each_other() {
+    let site = Site::start(&["--closed", "--http-hosts", "nas.lan"]);
+    site.user("ada", &["viewer"]);
+    let login = json!({"username": "ada", "password": PASSWORD, "session": true});
+    let logins = [7070, 7071].map(|port| {
+        site.tell("POST /auth/login", &format!("Origin: http://nas.lan:{port}\r\n"), login.clone())
+    });
+    let cookies = logins.each_ref().map(Answer::bare_cookie).concat();
+    for login in &logins {
+        let secret = login.field("session_secret");
+        site.ask("GET /auth/me", &format!("{cookies}X-AKLight-Session: {secret}\r\n")).with(200);
+    }
 }

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use aklight_auth::{ROOT, Secrets};
+use aklight_common::jobs::Job;
+use aklight_common::series::{Family, Kind, Series};
 use aklight_common::wire::Command;
 use serde_json::{Value, json};
 use support::cluster::Cluster;
@@ -108,6 +110,19 @@ impl Owner {
 
     fn ask(&self, broker: &BrokerProcess, request: &str, body: &Value) -> Value {
         answer(try_http(broker.http, &self.head(request), &body.to_string()).expect("served"))
+    }
+
+    fn log_in_with(&self, broker: &BrokerProcess, id: &str, rights: &[&str]) -> Nc {
+        logged_in(broker.address, &self.add_key(broker, &json!({ "id": id, "rights": rights })))
+    }
+
+    fn wait_for_audit(&self, broker: &BrokerProcess, who: &str, action: &str) {
+        let mut root = self.root(broker.address);
+        let entry =
+            format!(r#""who":"{who}","from":"127.0.0.1","action":"{action}","allowed":true"#);
+        wait_for(&entry, || {
+            root.listing("FETCH|$SYS/audit|0").iter().any(|it| it.contains(&entry))
+        });
     }
 
     /// Waits until the audit log has `count` refusals. Returns the caller and the action of each refusal.
@@ -346,4 +361,104 @@ fn an_account_over_its_limits_waits_or_is_told_to_come_back() {
     slow.socket.set_nonblocking(false).expect("a socket");
     owner.ask(&broker, "PATCH /auth/keys/slow", &json!({ "limits": {} }));
     assert!(slow.line().is_some_and(|line| line.starts_with("PONG|")));
+}
+
+#[test]
+fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let job = format!("jobs.{}", Job::new_id(Some("report")));
+    let rows = format!("{job}.rows");
+    let mut other = owner.log_in_with(&broker, "other", &["producer", "consumer", "producer con*"]);
+    // The consumer's lease, a Kafka producer, an MQTT session, and a job's commits and output.
+    for id in ["consumer:consumer1.turns.259f391e", "shop:k.1.0.1", "root:mqtt.1", &job, &rows] {
+        other.refused(&format!("REGISTER_PRODUCER|{id}"), "forbidden");
+    }
+    other.refused("REGISTER_CONSUMER|shop:c|1", "forbidden");
+    other.refused("FORGET_CONSUMER|shop:c", "forbidden");
+    // The second id is that of a producer on a host named `jobs`.
+    for id in ["other:1", "jobs.0123456789abcdef", "web1.0123456789abcdef"] {
+        assert_eq!(other.ask(&format!("REGISTER_PRODUCER|{id}")), "OK");
+    }
+    for (id, rights) in
+        [("named", &["producer shop:*", "producer jobs.*"][..]), ("ops", &["admin"])]
+    {
+        let mut nc = owner.log_in_with(&broker, id, rights);
+        for id in ["shop:k.1.0.1", &job, &rows] {
+            assert_eq!(nc.ask(&format!("REGISTER_PRODUCER|{id}")), "OK");
+        }
+    }
+}
+
+#[test]
+fn the_key_of_a_machine_writes_only_about_that_machine() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let mut nc = owner.log_in_with(&broker, "key", &["machine web1"]);
+    let plain = |topic| format!("PRODUCE|{topic}||1");
+    let series = |instance: &str| {
+        let family = Family { name: "up", kind: Kind::Gauge, unit: "" };
+        Series::new(family, vec![("job", "shop"), ("instance", instance)]).expect("a series")
+    };
+    let line = |topic: &Series, payload: &Series| {
+        let payload = String::from_utf8(payload.payload(1, Some(1.0), 1000)).expect("JSON");
+        format!("PRODUCE|{}||{payload}", topic.topic())
+    };
+    let sample = |instance| line(&series(instance), &series(instance));
+    // The topic of such an instance is truncated before the machine's name.
+    let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
+    let topics = ["metrics/docker/web1/c/cpu", "info/docker/web1/c", "events/docker/web1/c"];
+    let topics = topics.into_iter().chain(["rollup/5m/metrics/docker/web1/cpu"]).map(plain);
+    for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
+        assert!(nc.ask(&line).starts_with("ACK|"), "{line}");
+    }
+    let topics = ["info/docker/db1", "metrics/docker/db1/cpu", "rollup/1m/metrics/docker/db1/cpu"];
+    let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
+    let forged = line(&series(&foreign), &series(&own));
+    for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
+        nc.refused(&line, "forbidden");
+    }
+    assert_eq!(nc.ask("REGISTER_PRODUCER|web1.0123456789abcdef"), "OK");
+    nc.refused("REGISTER_PRODUCER|web1.example.com.0123456789abcdef", "forbidden");
+}
+
+#[test]
+fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let mute = r##"{"action":"mute","rule":"+","match":"#","by":"ada","until":5}"##;
+    let oncall = owner.log_in_with(&broker, "oncall", &["read #", "write #"]);
+    for (who, mut nc) in [("oncall", oncall), (ROOT, owner.root(broker.address))] {
+        // The action is not the first record of its batch.
+        nc.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
+        assert!((0..2).all(|_| nc.line().is_some_and(|line| line.starts_with("ACK|"))));
+        let stored = nc.listing("LAST|actions/alerts").remove(0);
+        assert!(
+            stored.contains(&format!(r#""by":"{who}""#)) && !stored.contains("ada"),
+            "{stored}"
+        );
+        owner.wait_for_audit(&broker, who, "act on alerts: mute + for # until 5");
+        // A consumer would read this array as the fields of an action.
+        nc.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
+    }
+}
+
+#[test]
+fn forgetting_a_machine_or_a_consumer_is_audited() {
+    let owner = Owner::new();
+    let broker = owner.start();
+    let mut nc = owner.log_in_with(&broker, "ops", &["write #"]);
+    for (topic, state) in [
+        ("info/docker/db1/web", ""),
+        ("consumers/running", "active"),
+        ("consumers/gone", "forgotten"),
+        ("info/docker/db1", ""),
+    ] {
+        let answer = nc.ask(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
+        assert!(answer.starts_with("ACK|"), "{answer}");
+    }
+    owner.wait_for_audit(&broker, "ops", "forget consumers/gone");
+    owner.wait_for_audit(&broker, "ops", "forget info/docker/db1");
+    let audit = owner.root(broker.address).listing("FETCH|$SYS/audit|0");
+    assert_eq!(audit.iter().filter(|entry| entry.contains("forget ")).count(), 2);
 }

@@ -409,3 +409,55 @@ fn a_command_finds_the_secret_of_its_own_machine_and_ignores_a_stale_one() {
         }
     }
 }
+
+#[test]
+fn the_key_of_a_machine_serves_its_producer_and_names_a_wrong_id() {
+    let scene = Scene::open();
+    let add = ["keys", "add", "machine2", "--machine", "machine2", &scene.brokers, &scene.root()];
+    scene.write("machine2.key", &stdout_of(&add));
+    let (spool, statsd) = (scene.flag("spool-dir", "spool"), format!("127.0.0.1:{}", free_port()));
+    let scrape = format!("--scrape=http://127.0.0.1:{}/livez", scene.port + 70);
+    let flags = ["producer", "--interval=100ms", "--docker=off", &spool];
+
+    let wrong = scene.start("machine2", &[&flags[..], &["--id=nas"]].concat());
+    scene.until_logged("machine2", "start the producer with --id machine2");
+    wait_until("a sample is spooled", || {
+        let mut files = fs::read_dir(scene.path("spool")).into_iter().flatten().flatten();
+        files.any(|file| {
+            file.path().extension().is_some_and(|extension| extension == "spool")
+                && fs::read(file.path()).is_ok_and(|it| it.windows(5).any(|it| it == b"/nas/"))
+        })
+    });
+    drop(wrong);
+
+    // The samples that were spooled under the wrong id must not hold back the new ones.
+    let more = ["--id=machine2", &scrape, "--statsd", &statsd];
+    let _producer = scene.start("machine2", &[&flags[..], &more].concat());
+    scene.until_stored("metrics/docker/machine2/cpu");
+    scene.until_stored("metrics/series/exporter/+/up/+");
+    scene.until_logged("machine2", "receiving StatsD");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    socket.send_to(b"orders:1|c", &statsd).expect("sent");
+    scene.until_stored("metrics/series/statsd/machine2/orders_total/+");
+}
+
+#[test]
+fn a_password_is_not_sent_in_clear_text_beyond_loopback() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("password");
+    fs::write(&file, "correct horse\n").expect("written");
+    for words in [&["users", "add", "ada", "--with-password"][..], &["users", "password", "ada"]] {
+        let mut command = aklight(words);
+        command.arg("--http=192.0.2.1:9").stdin(fs::File::open(&file).expect("opened"));
+        let said = failure(&mut command);
+        assert!(said.contains("the password is not sent to 192.0.2.1 in clear text"), "{said}");
+    }
+}
+
+#[test]
+fn an_invalid_scrape_url_is_not_repeated_with_its_password() {
+    let output = run(&["producer", "--scrape=http://ada:canary@db:port/metrics"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("--scrape"), "{said}");
+    assert!(!said.contains("canary"), "{said}");
+}

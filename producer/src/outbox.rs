@@ -116,7 +116,12 @@ impl Outbox {
         for event in self.link.drive() {
             match event {
                 LinkEvent::Connected { .. } => self.connected(),
-                LinkEvent::Disconnected { .. } => self.disconnected(),
+                LinkEvent::Disconnected { reason, .. } => {
+                    self.disconnected();
+                    if reason.contains(ErrorCode::Forbidden.as_str()) {
+                        self.replace_foreign_sender();
+                    }
+                }
                 LinkEvent::Stored { sequence, .. } => self.answered(sequence),
                 LinkEvent::Refused { error, .. } if error.code == ErrorCode::BadSequence => {
                     self.leave_name();
@@ -231,6 +236,26 @@ impl Outbox {
         if self.sender == left {
             self.sender = new;
         }
+    }
+
+    /// Gives this process's id to spooled records that a producer of another name has left, after a broker has refused
+    /// their id. The key may be valid for the present name only, and these records would then block all later ones.
+    fn replace_foreign_sender(&mut self) {
+        let (foreign, own) = (self.registered.clone(), self.sender.clone());
+        let has_own_name = foreign.rsplit_once('.').is_some_and(|(name, _)| name == self.name);
+        if foreign == own
+            || has_own_name
+            || self.link.is_connected()
+            || self.link.rename(&own).is_err()
+        {
+            return;
+        }
+        warn!(
+            "the key does not allow '{foreign}', the id of spooled samples: they are sent as '{own}'"
+        );
+        self.in_flight.values_mut().for_each(|sent| sent.record.sender = own.clone());
+        self.backlog.hand_over(&foreign, &own);
+        self.registered = own;
     }
 
     fn send_again(&mut self) {

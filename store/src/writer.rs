@@ -1,6 +1,8 @@
 //! Writes records, for all protocols. A [`Writer`] gives the records their timestamps, collects them in one batch for
 //! each partition, and passes the batches to the partitions.
 
+pub mod audit;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +73,7 @@ pub struct Writer {
     store: Arc<Store>,
     // The client that sent the records, or `None` if the broker itself writes them.
     caller: Option<Caller>,
+    has_account: bool,
     // The caller's rights. They are looked up once for the records that arrive together.
     rights: Rights,
     batches: Vec<Gathered>,
@@ -105,6 +108,7 @@ impl Writer {
         let partitions = store.partitions.len();
         Self {
             store,
+            has_account: caller.as_ref().and_then(Caller::account_name).is_some(),
             caller,
             rights: Rights::UNLIMITED,
             batches: std::iter::repeat_with(Gathered::default).take(partitions).collect(),
@@ -243,6 +247,31 @@ impl Writer {
 
     #[inline(always)]
     fn add_to(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
+        if self.has_account && audit::is_audited_topic(record.topic) {
+            return self.append_audited(partition, record);
+        }
+        self.append(partition, record)
+    }
+
+    #[cold]
+    fn append_audited(
+        &mut self,
+        partition: PartitionId,
+        record: &Record<'_>,
+    ) -> Result<(), StoreError> {
+        self.check_rights(record)?;
+        let account = self.caller.as_ref().map_or("", Caller::name);
+        let audited = audit::audited_write(account, record)?;
+        let payload = audited.as_ref().and_then(|audited| audited.payload.as_deref());
+        self.append(partition, &Record { payload: payload.unwrap_or(record.payload), ..*record })?;
+        if let Some((caller, audited)) = self.caller.as_ref().zip(audited) {
+            caller.record(&audited.action);
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn append(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         check_names(record)?;
         if self.last_us.is_none() || !self.rights.is_unlimited() || record.topic.starts_with('$') {
             self.check_rights(record)?;
@@ -285,7 +314,9 @@ impl Writer {
             self.rights = caller.rights()?;
         }
         // The checks that explain and record a refusal are slow, so they run only if the quick ones fail.
-        if !self.rights.may_write(record.topic.as_bytes()) || is_reserved(record.topic) {
+        let is_allowed = self.rights.may_write(record.topic.as_bytes())
+            || self.rights.may_write_series(record.topic, record.payload);
+        if !is_allowed || is_reserved(record.topic) {
             check_topic_of(caller, record.topic)?;
         }
         match record.once {
@@ -368,6 +399,15 @@ pub fn check_producer(caller: &Caller, id: &str) -> Result<(), StoreError> {
     let (action, needs) = (format!("use the producer id {id}"), format!("producer {id}"));
     if id.starts_with(MOVER_PREFIX) {
         let text = format!("ids that begin with {MOVER_PREFIX} are reserved for brokers");
+        return Err(caller.refuse(&action, Denial::Forbidden(text)).into());
+    }
+    if let Ok(rights) = caller.rights()
+        && let Some(machine) = rights.machine().filter(|_| !rights.may_produce_as(id))
+    {
+        let text = format!(
+            "the key {} is for the machine {machine}, and may not {action}: start the producer with --id {machine} (AKLIGHT_ID={machine}), or create a key for its id with `aklight keys add NAME --machine ID`",
+            caller.name()
+        );
         return Err(caller.refuse(&action, Denial::Forbidden(text)).into());
     }
     caller.check(action, needs, |rights| rights.may_produce_as(id))?;

@@ -1,6 +1,6 @@
 //! Kafka and MQTT on a closed broker: who gets in, what the audit log records, and what a revoked key leaves behind.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use aklight_auth::{ROOT, SECRET_FILE, Secrets};
@@ -174,4 +174,44 @@ fn a_delayed_will_needs_its_right_when_it_is_due() {
     assert_eq!(admin.take(), "wills/valid=gone");
     admin.publish(0, "wills/end", "");
     assert_eq!(admin.take(), "wills/end=");
+}
+
+#[test]
+fn no_port_executes_the_body_of_an_http_request() {
+    for flags in [&["--max-line=4096"][..], &["--closed"]] {
+        let site = Site::start(flags);
+        let key = if flags == ["--closed"] { site.root() } else { "a.b".to_owned() };
+        // A web page chooses the path, and can make the first line longer than the limit of a line.
+        for path in [String::new(), "a".repeat(5000)] {
+            let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
+            let request = format!("POST /{path} HTTP/1.1\r\nHost: localhost\r\n\r\n{body}");
+            for port in [site.broker.address, site.kafka, site.mqtt] {
+                let (mut socket, mut answer) = (connect(port), Vec::new());
+                socket.write_all(request.as_bytes()).expect("sent");
+                // A port that closes the connection with unread input resets it.
+                let end = socket.read_to_end(&mut answer).map_err(|error| error.kind());
+                assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{port}: {end:?}");
+                let answer = String::from_utf8_lossy(&answer);
+                assert!(answer.lines().count() <= 1, "{answer}");
+            }
+        }
+        let mut nc = site.broker.connect();
+        assert_eq!(nc.ask(&format!("AUTH|{key}")), "OK");
+        assert_eq!(nc.listing("TOPICS|attack"), ["END|0"]);
+    }
+}
+
+#[test]
+fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
+    const NOT_AUTHORIZED: u8 = 0x87;
+    let site = Site::start(&["--closed"]);
+    let key = site.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
+    let hello = || Hello { key: Some(&key), ..Hello::default() };
+    let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;
+    Mqtt::connect(site.mqtt, hello()).publish(0, "actions/alerts", action);
+    let stored = site.http("GET", "/api/last?match=actions/alerts", "");
+    assert!(stored.contains(r#""by":"oncall""#), "{stored}");
+    wait_for("it is recorded", || site.audited("act on alerts: test + for #", true) == 1);
+    let with_will = Hello { will: Some("actions/alerts"), ..hello() };
+    assert_eq!(Mqtt::try_connect(site.mqtt, with_will).1[1], NOT_AUTHORIZED);
 }

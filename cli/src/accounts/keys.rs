@@ -16,7 +16,7 @@ use crate::output::printable;
 
 const EXAMPLES: &str = "\
 Examples:
-  (umask 077; aklight keys add web1 --role producer > web1.key)
+  (umask 077; aklight keys add web1 --machine web1 > web1.key)
   aklight keys add shop --right 'write metrics/shop/#' --requests-per-second 100
   aklight keys add prometheus --role viewer
   aklight keys renew web1 > web1.key
@@ -51,7 +51,7 @@ enum What {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right"]))]
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right", "machine"]))]
 struct AddArgs {
     #[command(flatten)]
     key: NameArgs,

@@ -49,6 +49,10 @@ struct GrantArgs {
     /// or consumer and the ids that may be used ('producer web-*')
     #[arg(long, value_parser = right)]
     right: Vec<String>,
+    /// Allow a producer with this --id to report its machine, its containers, its local exporters and its StatsD
+    /// metrics, and nothing about other machines; may be repeated
+    #[arg(long, value_name = "ID", value_parser = |id: &str| right(&format!("machine {id}")))]
+    machine: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
@@ -63,7 +67,7 @@ struct GrantArgs {
 /// The arguments of `users set` and `keys set`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["role", "right", "requests_per_second", "bytes_per_second", "connections"]))]
+    .args(["role", "right", "machine", "requests_per_second", "bytes_per_second", "connections"]))]
 struct SetArgs {
     #[command(flatten)]
     account: NameArgs,
@@ -100,8 +104,9 @@ impl GrantArgs {
             }
         }
         let mut fields = json!({ "limits": limits });
-        if !self.role.is_empty() || !self.right.is_empty() {
-            fields["rights"] = [&self.role[..], &self.right].concat().into();
+        let rights = [&self.role[..], &self.right, &self.machine].concat();
+        if !rights.is_empty() {
+            fields["rights"] = rights.into();
         }
         fields
     }

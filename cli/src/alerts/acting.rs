@@ -34,7 +34,7 @@ pub struct ActionArgs {
     /// The name of a container, instead of topics
     #[arg(long, value_name = "NAME", conflicts_with = "pattern")]
     container: Option<String>,
-    /// Your name
+    /// Your name, for an open broker; a closed broker stores the name of your account instead
     #[arg(long, env = "USER", default_value = "somebody")]
     by: String,
     #[command(flatten)]

@@ -33,7 +33,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(15);
 /// The arguments of `aklight alerts test`.
 #[derive(Debug, Args)]
 pub struct TestArgs {
-    /// Your name, which is shown in the message
+    /// Your name, which is shown in the message; a closed broker stores the name of your account instead
     #[arg(long, env = "USER", default_value = "somebody")]
     by: String,
     #[command(flatten)]

@@ -178,7 +178,8 @@ impl ProducerLink {
         self.pipeline.send_with(sequence, topic, key, payload)
     }
 
-    /// Changes the producer id under which records are sent. Call it only when no record is unanswered.
+    /// Changes the producer id under which records are sent. While there is a connection, call it only when no
+    /// record is unanswered. Otherwise the unanswered records are sent under the new id.
     ///
     /// # Errors
     /// When `id` is not a valid id, or the broker has not yet confirmed the previous id.

@@ -233,14 +233,15 @@ impl Pipeline {
         self.answers.push(Settled::Refused { sequence, error });
     }
 
-    /// Changes the producer id. All records must have been answered before this call.
+    /// Changes the producer id. While there is a connection, all records must have been answered before this call.
+    /// Otherwise the unanswered records are sent under the new id.
     pub(crate) fn rename(&mut self, id: &str, now_ms: u64) -> Result<(), String> {
-        debug_assert!(self.records.is_empty(), "an answer would be for the id before");
         if !matches!(self.phase, Phase::Offline | Phase::Ready) {
             return Err("the broker has not yet answered the last registration".to_owned());
         }
         id.clone_into(&mut self.config.id);
         if self.phase == Phase::Ready {
+            debug_assert!(self.records.is_empty(), "an answer would be for the id before");
             self.register(now_ms)?;
             self.phase = Phase::Renaming;
         }

@@ -53,7 +53,7 @@ impl Store {
         self.gate.log_in(from, name, password).await
     }
 
-    /// Logs a client in with a single-use login link. Returns the client's identity, and the token of a new session.
+    /// Logs a client in with a single-use login link. Returns the client's identity, and its new session.
     ///
     /// # Errors
     /// When the link is invalid, has expired or was used, or its use cannot be stored.
@@ -61,13 +61,13 @@ impl Store {
         self: &Arc<Self>,
         from: IpAddr,
         token: &str,
-    ) -> Result<(Caller, String), StoreError> {
+    ) -> Result<(Caller, NewSession), StoreError> {
         const ACTION: &str = "log in with a link";
         self.glance_at_accounts().await;
         let (caller, link) = self.gate.follow_link(from, token)?;
-        let NewSession { change, token } = caller.new_session(Some(link))?;
-        match self.access(caller.clone()).commit(change, ACTION).await {
-            Ok(()) => Ok((caller, token)),
+        let session = caller.new_session(Some(link))?;
+        match self.access(caller.clone()).commit(session.change.clone(), ACTION).await {
+            Ok(()) => Ok((caller, session)),
             Err(StoreError::Denied(_)) => Err(caller.refuse(ACTION, UsedLink::again()).into()),
             Err(error) => Err(error),
         }
@@ -174,13 +174,13 @@ impl Access {
         self.commit(change, &format!("delete the {} {}", kind.name(), name.trim())).await
     }
 
-    /// Opens a session for a browser. Returns the token for its cookie.
+    /// Opens a session for a browser.
     ///
     /// # Errors
     /// When the caller has logged in with a token, or the session cannot be stored.
-    pub async fn open_session(&self) -> Result<String, StoreError> {
-        let NewSession { change, token } = self.caller.new_session(None)?;
-        self.commit(change, "open a session").await.map(|()| token)
+    pub async fn open_session(&self) -> Result<NewSession, StoreError> {
+        let session = self.caller.new_session(None)?;
+        self.commit(session.change.clone(), "open a session").await.map(|()| session)
     }
 
     /// Returns the sessions that the caller may see, the oldest first.
@@ -222,7 +222,7 @@ impl Access {
     /// Stores a change in the metadata, and records it in the audit log.
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
         let Store { sessions, .. } = &*self.store;
-        control::allow_accounts(&self.store).await?;
+        control::allow_accounts(&self.store, &change).await?;
         // The audit entry is made first, because the change may take effect even if the client leaves or the write
         // times out.
         self.caller.record(action);

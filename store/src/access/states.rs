@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::{Permission, Rights};
+use aklight_auth::{Denial, Permission, Rights};
 use aklight_common::Pattern;
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Record;
@@ -21,6 +21,7 @@ use crate::sessions::{
     ClientState, Holder, MetaCommand, STATES_BYTES_MAX, SessionError, StateChange, Will,
 };
 use crate::store::Store;
+use crate::writer::audit::audited_write;
 
 /// The maximum size of one state as JSON, in bytes. Each change writes the whole state.
 const STATE_BYTES_MAX: u64 = 4 << 20;
@@ -130,8 +131,15 @@ impl Access {
     ///
     /// # Errors
     /// When the caller may not write to the topic, or a message for a queue has a header that clients may not set.
+    /// When the record would be audited, because the broker stores a will without a caller.
     pub fn will(&self, record: &Record<'_>, delay_ms: u64) -> Result<Will, StoreError> {
         self.check_writing(record.topic)?;
+        if let Some(account) = self.caller.account_name()
+            && !matches!(audited_write(account, record), Ok(None))
+        {
+            let text = format!("a will cannot act on alerts: publish to {} directly", record.topic);
+            return Err(self.caller.refuse("set a will", Denial::Forbidden(text)).into());
+        }
         if record.topic.starts_with(TOPIC_PREFIX) {
             Options::check(record.extras).map_err(|error| StoreError::Invalid(error.0))?;
         }

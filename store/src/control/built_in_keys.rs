@@ -63,7 +63,7 @@ async fn check(
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
     sessions.group().barrier(READ_WAIT).await.map_err(SessionError::from)?;
     if let Some(change) = gate.built_in_repair(id) {
-        allow_accounts(store).await?;
+        allow_accounts(store, &change).await?;
         sessions.write(&MetaCommand::Accounts(change)).await?;
         let text = format!(
             "the built-in key {id} had been deleted or restricted, and was restored with a new secret"

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aklight_auth::{DirectoryChange, Grant};
 use aklight_common::BrokerId;
 
 use super::view::group_ids;
@@ -14,7 +15,8 @@ use crate::cluster::GroupStatus;
 use crate::error::StoreError;
 use crate::read::barrier::READ_WAIT;
 use crate::sessions::{
-    LEVEL_ACCOUNTS, LEVEL_HEADERS, LEVEL_QUEUES, LEVEL_STATES, MetaCommand, SessionError,
+    LEVEL_ACCOUNTS, LEVEL_HEADERS, LEVEL_MACHINES, LEVEL_QUEUES, LEVEL_STATES, MetaCommand,
+    SessionError,
 };
 use crate::store::Store;
 
@@ -27,12 +29,13 @@ pub async fn allow_headers(store: &Store) -> Result<(), StoreError> {
     raise(store, LEVEL_HEADERS).await
 }
 
-/// Raises the cluster's format level so that its metadata may hold accounts and sessions.
+/// Raises the cluster's format level so that its metadata may hold this change of accounts or sessions.
 ///
 /// # Errors
 /// Fails in the same cases as [`raise`].
-pub async fn allow_accounts(store: &Store) -> Result<(), StoreError> {
-    raise(store, LEVEL_ACCOUNTS).await
+pub async fn allow_accounts(store: &Store, change: &DirectoryChange) -> Result<(), StoreError> {
+    let has_machine = matches!(change, DirectoryChange::Put { account, .. } if account.rights.iter().any(Grant::is_machine));
+    raise(store, if has_machine { LEVEL_MACHINES } else { LEVEL_ACCOUNTS }).await
 }
 
 /// Raises the cluster's format level so that it may have queues.

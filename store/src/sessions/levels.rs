@@ -15,7 +15,11 @@ use crate::replication::too_new;
 /// | 2 | `MetaCommand::Accounts` |
 /// | 3 | queues |
 /// | 4 | `MetaCommand::States`; retained records; producers that may not skip sequence numbers |
-pub const FORMAT_LEVEL: u32 = 4;
+/// | 5 | the right `machine NAME` |
+pub const FORMAT_LEVEL: u32 = 5;
+
+/// The first format level at which an account can have the right `machine NAME`.
+pub const LEVEL_MACHINES: u32 = 5;
 
 /// The first format level with three features: saved states of clients, retained records, and producers that must not
 /// skip sequence numbers. The clients of Kafka and MQTT need these features.

@@ -29,7 +29,8 @@ use crate::stamp::Stamp;
 
 pub use expiry::{Expiry, Overdue};
 pub use levels::{
-    FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_QUEUES, LEVEL_STATES,
+    FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_MACHINES, LEVEL_QUEUES,
+    LEVEL_STATES,
 };
 pub use metadata::{BrokerInfo, MetaCommand, MetadataMachine, Standing};
 pub use states::{ClientState, Holder, STATES_BYTES_MAX, StateChange, Will};

@@ -148,9 +148,9 @@ impl Entrance {
         let authorization = Authorization::of(&head.headers).inspect_err(refuse)?;
         let signature;
         let credential = match (&authorization, session) {
-            // A session cookie takes precedence over Basic credentials, because those may be the password for a proxy
+            // A session takes precedence over Basic credentials, because those may be the password for a proxy
             // in front of the broker.
-            (None | Some(Authorization::Basic { .. }), Some(token)) => Credential::Session(token),
+            (None | Some(Authorization::Basic { .. }), Some(session)) => session,
             (None, None) => Credential::None,
             (Some(Authorization::Basic { id, secret }), None) => Credential::Key { id, secret },
             (Some(Authorization::Bearer(text)), _) => Credential::of(text),

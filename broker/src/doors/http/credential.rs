@@ -5,14 +5,15 @@
 //! | `Authorization: Bearer …` | a key as `id.secret`, or an access token |
 //! | `Authorization: Basic …` | a key, with its id as the user name |
 //! | `Authorization: AWS4-HMAC-SHA256 …` | a signature that was made with a key |
-//! | the cookie `aklight_CLUSTER` | the token of a session |
+//! | the cookie `aklight_CLUSTER[_PORT]` and `X-AKLight-Session: SECRET[.PORT]` | the token and the secret of a session |
 //!
-//! A browser sends a cookie to all ports of a host. So the cookie is named after the cluster: otherwise a login to one
-//! cluster would end the login to another on the same machine.
+//! A browser sends a cookie to all ports of a host, and so to other web applications. The cookie therefore counts only
+//! together with the header, whose value the page keeps in the storage of its origin. The cookie is named after the
+//! cluster and the page's port: otherwise a login to one broker would end the login to another on the same machine.
 
 use std::sync::Arc;
 
-use aklight_auth::{Denial, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest};
+use aklight_auth::{Credential, Denial, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest};
 use aklight_store::Store;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
@@ -22,6 +23,8 @@ use base64::engine::general_purpose::STANDARD;
 use super::problem::Problem;
 
 const COOKIE_PREFIX: &str = "aklight_";
+
+pub(super) const SESSION_HEADER: &str = "X-AKLight-Session";
 
 /// The content of the header `Authorization`. This type has no `Debug`, so that a secret cannot reach a log.
 pub(super) enum Authorization<'a> {
@@ -67,35 +70,62 @@ pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signa
     Signature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
 }
 
-/// Returns the token in this cluster's cookie. A starting broker does not know the cookie's name yet. If a request has
-/// any AKLight cookie, such a broker tells the browser to try again, because status 401 would make the page ask for a
-/// login.
+/// Returns the session of a request that has both the cookie and the header. A starting broker does not know the
+/// cookie's name yet. If a request has any AKLight cookie, such a broker tells the browser to try again, because status
+/// 401 would make the page ask for a login.
 pub(super) fn session<'a>(
     headers: &'a HeaderMap,
     store: Option<&Arc<Store>>,
-) -> Result<Option<&'a str>, Problem> {
+) -> Result<Option<Credential<'a>>, Problem> {
     // The header is split as bytes, because the cookies of other programs on the same host need not be UTF-8.
     let all = headers.get_all(header::COOKIE).into_iter();
     let all = all.flat_map(|cookies| cookies.as_bytes().split(|byte| *byte == b';'));
     let mut ours = all.filter_map(|cookie| {
         std::str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX)?.split_once('=')
     });
-    match store {
-        Some(store) => Ok(ours.find(|(of, _)| *of == store.cluster_name()).map(|(_, token)| token)),
-        None => ours.next().map_or(Ok(None), |_| Err(Problem::starting())),
+    let Some(store) = store else {
+        return ours.next().map_or(Ok(None), |_| Err(Problem::starting()));
+    };
+    let Some(value) = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok()) else {
+        return Ok(None);
+    };
+    let (secret, port) =
+        value.split_once('.').map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
+    let name = cookie_name(store, port);
+    Ok(ours.find(|(of, _)| *of == name).map(|(_, token)| Credential::Session { token, secret }))
+}
+
+/// Returns the name of a session's cookie, without [`COOKIE_PREFIX`].
+fn cookie_name(store: &Store, port: Option<u16>) -> String {
+    let cluster = store.cluster_name();
+    match port {
+        Some(port) => format!("{cluster}_{port}"),
+        None => cluster,
     }
+}
+
+/// Returns the port of the page that has sent a POST. `Host` is not used, because a proxy may replace it.
+fn page_port(request: &HeaderMap) -> Option<u16> {
+    request.get(header::ORIGIN)?.to_str().ok()?.rsplit_once(':')?.1.parse().ok()
+}
+
+/// Returns the value for [`SESSION_HEADER`]. `request` holds the headers of the login.
+pub(super) fn session_header(request: &HeaderMap, secret: &str) -> String {
+    page_port(request).map_or_else(|| secret.to_owned(), |port| format!("{secret}.{port}"))
 }
 
 /// Returns the header that sets the cookie to the token of a session, or that removes the cookie.
 pub(super) fn set_cookie(
     store: &Store,
+    request: &HeaderMap,
     token: Option<&str>,
     is_https: bool,
 ) -> [(HeaderName, String); 1] {
     let (token, seconds) = token.map_or(("", 0), |token| (token, SESSION_SECONDS));
-    let (cluster, secure) = (store.cluster_name(), if is_https { "; Secure" } else { "" });
+    let name = cookie_name(store, page_port(request));
+    let secure = if is_https { "; Secure" } else { "" };
     let cookie = format!(
-        "{COOKIE_PREFIX}{cluster}={token}; HttpOnly; SameSite=Strict; Path=/; Max-Age={seconds}{secure}"
+        "{COOKIE_PREFIX}{name}={token}; HttpOnly; SameSite=Strict; Path=/; Max-Age={seconds}{secure}"
     );
     [(header::SET_COOKIE, cookie)]
 }

@@ -97,7 +97,7 @@ pub(super) enum Kind {
     Key,
 }
 
-/// Roles (`admin`, `viewer`, `producer`, `consumer`) and rights, such as `write metrics/shop/#` or `producer web-*`.
+/// Roles (`admin`, `viewer`, `producer`, `consumer`) and rights, such as `write metrics/shop/#` or `machine web1`.
 #[derive(ToSchema)]
 #[schema(examples("viewer"))]
 pub(super) struct Rights(Vec<String>);

@@ -157,11 +157,6 @@ pub(crate) async fn answer(
     let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
     action.check()?;
-    // An open broker writes no audit log entry, because it does not know who the caller is.
-    if let Some(name) = store.caller().account_name() {
-        name.clone_into(&mut action.by);
-        store.caller().record(&format!("act on alerts: {}", action.told()));
-    }
     let payload = serde_json::to_vec(&action).map_err(|e| Problem::nonsense(e.to_string()))?;
     store.write(TOPIC, KEY, &payload).await?;
     Ok(Done::json(action.told()))

@@ -66,9 +66,6 @@ pub(crate) async fn answer(
             Err(error) => return Err(error.into()),
         }
     }
-    if store.caller().account_name().is_some() {
-        store.caller().record(&format!("forget {topic}"));
-    }
     // The new record says that the machine or consumer is gone, so it must come after that sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let own = Pattern::new(&own).map_err(|error| Problem::nonsense(error.to_string()))?;

@@ -1,8 +1,10 @@
 //! Logs people in, with a password or a link. The credential is in the body, so no header or cookie is needed.
 //!
-//! Every login returns an access token. A browser also gets a session, whose token is in a cookie that scripts cannot
-//! read.
+//! Every login returns an access token. A browser also gets a session, which consists of a cookie that scripts cannot
+//! read, and a secret for the page's storage.
 
+use aklight_auth::NewSession;
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{ConnectInfo, State};
 use axum::http::HeaderMap;
@@ -13,7 +15,7 @@ use utoipa::ToSchema;
 use super::{Token, token_for};
 use crate::doors::http::Shared;
 use crate::doors::http::body::{Done, read_secret_json};
-use crate::doors::http::credential::set_cookie;
+use crate::doors::http::credential::{session_header, set_cookie};
 use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
 
@@ -60,8 +62,21 @@ pub(crate) async fn with_password(
     if !session {
         return Ok(answer.into_response());
     }
-    let token = store.access(caller).open_session().await?;
-    Ok((set_cookie(store, Some(&token), shared.is_https(&lease)), answer).into_response())
+    let session = store.access(caller).open_session().await?;
+    with_session(&shared, &lease, &headers, &session, answer)
+}
+
+/// Adds the cookie and the secret of a session to the response to a login.
+fn with_session(
+    shared: &Shared,
+    lease: &Lease,
+    request: &HeaderMap,
+    session: &NewSession,
+    Json(token): Json<Token>,
+) -> Result<Response, Problem> {
+    let cookie = set_cookie(shared.store()?, request, Some(&session.token), shared.is_https(lease));
+    let session_secret = Some(session_header(request, &session.secret));
+    Ok((cookie, Json(Token { session_secret, ..token })).into_response())
 }
 
 /// Uses up a login link.
@@ -75,9 +90,8 @@ pub(crate) async fn with_link(
 ) -> Result<Response, Problem> {
     let Link { token } = read_secret_json(&headers, &body, "token")?;
     let store = shared.store()?;
-    let (caller, token) = store.follow_link(lease.from(), &token).await?;
-    let cookie = set_cookie(store, Some(&token), shared.is_https(&lease));
-    Ok((cookie, token_for(&caller)?).into_response())
+    let (caller, session) = store.follow_link(lease.from(), &token).await?;
+    with_session(&shared, &lease, &headers, &session, token_for(&caller)?)
 }
 
 /// Changes a user's own password, and ends the user's sessions and tokens.

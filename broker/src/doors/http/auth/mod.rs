@@ -26,10 +26,18 @@ struct Token {
     token_type: &'static str,
     /// The seconds for which the token is valid.
     expires_in: u64,
+    /// If a session was opened: the value of the header `X-AKLight-Session`, which must be sent with the cookie.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_secret: Option<String>,
 }
 
 /// Returns a new access token for a caller.
 fn token_for(caller: &Caller) -> Result<Json<Token>, Denial> {
     let access_token = caller.access_token()?;
-    Ok(Json(Token { access_token, token_type: "Bearer", expires_in: ACCESS_SECONDS }))
+    Ok(Json(Token {
+        access_token,
+        token_type: "Bearer",
+        expires_in: ACCESS_SECONDS,
+        session_secret: None,
+    }))
 }

@@ -3,6 +3,7 @@
 use aklight_auth::{Caller, Grant, Session};
 use axum::Json;
 use axum::extract::{ConnectInfo, Extension, Path, State};
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -52,12 +53,13 @@ pub(crate) async fn log_out(
     State(shared): State<Shared>,
     ConnectInfo(lease): ConnectInfo<Lease>,
     Visitor(store): Visitor,
+    headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let text = match store.caller().session() {
         Some(id) => store.end_session(id).await.map(|()| "logged out")?,
         None => "there is no session to end: a key or a token stays valid",
     };
-    Ok((set_cookie(shared.store()?, None, shared.is_https(&lease)), Done::json(text))
+    Ok((set_cookie(shared.store()?, &headers, None, shared.is_https(&lease)), Done::json(text))
         .into_response())
 }
 

@@ -5,6 +5,10 @@
 // The address of the broker's root. A proxy may serve it below a path of its own.
 const HOME = new URL('..', import.meta.url);
 
+// The key under which the session's secret is stored. docs/main.js reads it too. The cookie alone is no credential,
+// because a browser sends it to every port of the host, whereas this storage belongs to one origin.
+const SESSION_SECRET = `aklight session ${HOME.pathname}`;
+
 const PATIENCE = 20000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
 const TRIES = 4;
@@ -48,10 +52,23 @@ export const pause = (ms) => new Promise((done) => setTimeout(done, ms));
 /** Returns the full address of a path that the broker serves. */
 export const address = (path) => new URL(path, HOME).href;
 
+/** Returns the headers that must accompany the session's cookie. */
+export function sessionHeaders() {
+  try {
+    const secret = localStorage.getItem(SESSION_SECRET);
+    return secret ? { 'X-AKLight-Session': secret } : {};
+  } catch {
+    // A browser may block the storage. An open broker works without it.
+    return {};
+  }
+}
+
 async function ask(path, options) {
-  const answer = await fetch(address(path), { ...options, signal: AbortSignal.timeout(PATIENCE) });
+  const headers = { ...options?.headers, ...sessionHeaders() };
+  const answer = await fetch(address(path), { ...options, headers, signal: AbortSignal.timeout(PATIENCE) });
   const text = await answer.text();
   const body = text.startsWith('{') || text.startsWith('[') ? JSON.parse(text) : null;
+  if (body?.session_secret) localStorage.setItem(SESSION_SECRET, body.session_secret);
   if (answer.ok && body) return body;
   const { status } = answer;
   // An answer that is not JSON does not come from a broker.

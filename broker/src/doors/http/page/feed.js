@@ -1,43 +1,70 @@
 // The live stream of records. If it ends, is interrupted or becomes silent, it is opened again after a pause, which
 // grows with each failure.
 //
-// A browser does not say with which status a stream was refused. The page learns that from its other requests.
+// The stream is read with `fetch`, because an `EventSource` cannot send the session's header. If the stream is refused,
+// the page learns the reason from its other requests.
 //
 // It runs in `worker.js` for all tabs together, or in the page if the browser has no shared workers.
 
 import { address } from './api.js';
 import { FOLLOWED } from './topics.js';
 
+const EVENT_STREAM = 'text/event-stream';
 const SILENCE = 12000;
 const PAUSES = [500, 1000, 2000, 4000];
 
 export class Feed {
   /** `hear` is called with the name and the data of each event. When the stream has ended, it is called with 'down' and
-   * the reason. */
-  constructor(hear) {
-    Object.assign(this, { hear, failures: 0, source: null, timer: 0 });
+   * the reason. `headers` are those of the session. */
+  constructor(hear, headers) {
+    Object.assign(this, { hear, headers, failures: 0, request: null, timer: 0 });
   }
 
-  open() {
+  async open() {
     this.close();
-    const source = new EventSource(address(`api/live?match=${encodeURIComponent(FOLLOWED.join('|'))}`));
-    this.source = source;
-    for (const name of ['hello', 'records', 'alive', 'gap']) {
-      source.addEventListener(name, ({ data }) => {
-        this.failures = 0;
-        this.watch();
-        this.hear(name, JSON.parse(data));
-      });
-    }
-    source.addEventListener('cut', ({ data }) => this.again(JSON.parse(data).error));
-    source.onerror = () => this.again('no connection to the broker');
+    this.request = new AbortController();
+    const { signal } = this.request;
     this.watch();
+    await this.read(signal);
+    if (!signal.aborted) this.again('no connection to the broker');
+  }
+
+  /** Dispatches events until the stream ends or `signal` aborts it. */
+  async read(signal) {
+    const url = address(`api/live?match=${encodeURIComponent(FOLLOWED.join('|'))}`);
+    const headers = { ...this.headers, Accept: EVENT_STREAM };
+    const response = await fetch(url, { headers, signal, cache: 'no-store' }).catch(() => null);
+    if (!response?.ok || !response.headers.get('Content-Type')?.startsWith(EVENT_STREAM)) return;
+    const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
+    let incomplete = '';
+    for (;;) {
+      const { value } = await reader.read().catch(() => ({}));
+      if (!value) return;
+      const events = (incomplete + decoder.decode(value, { stream: true })).split('\n\n');
+      incomplete = events.pop();
+      for (const event of events) if (!signal.aborted) this.dispatch(event.split('\n'));
+    }
+  }
+
+  /** Handles one server-sent event. The broker sends its name and its JSON on one line each. */
+  dispatch(lines) {
+    const field = (prefix) => lines.find((line) => line.startsWith(prefix))?.slice(prefix.length).trim();
+    const name = field('event:');
+    if (!name) return;
+    const data = JSON.parse(field('data:'));
+    if (name === 'cut') {
+      this.again(data.error);
+      return;
+    }
+    this.failures = 0;
+    this.watch();
+    this.hear(name, data);
   }
 
   close() {
     clearTimeout(this.timer);
-    this.source?.close();
-    this.source = null;
+    this.request?.abort();
+    this.request = null;
   }
 
   watch() {

@@ -1,7 +1,7 @@
 // Logs a browser in to a closed broker, with a link or with a password, and logs it out.
 //
-// The session is a cookie that scripts cannot read. All tabs of a browser share it, so they are all reloaded when one
-// of them logs in or out.
+// The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
+// them, so they are all reloaded when one of them logs in or out.
 
 import { pause, send } from './api.js';
 import { el } from './dom.js';

@@ -3,7 +3,7 @@
 //
 // All tabs of a browser share one stream, in `worker.js`. A hidden page needs no stream.
 
-import { FORBIDDEN, me } from './api.js';
+import { FORBIDDEN, me, sessionHeaders } from './api.js';
 import { Feed } from './feed.js';
 
 const HIDDEN = 10000;
@@ -18,7 +18,7 @@ const WAITING = 'waiting for the broker’s answer; a browser opens at most six 
 /** Connects to the worker that all tabs share, or opens a stream for this page alone if there is no worker. */
 function connect(hear) {
   const own = () => {
-    const feed = new Feed(hear);
+    const feed = new Feed(hear, sessionHeaders());
     feed.open();
     return feed;
   };
@@ -28,7 +28,7 @@ function connect(hear) {
     const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: me?.session ?? '' });
     worker.port.onmessage = ({ data }) => hear(...data);
     worker.onerror = () => { feed ??= own(); };
-    worker.port.postMessage(true);
+    worker.port.postMessage(sessionHeaders());
     return { close: () => { worker.port.postMessage(false); feed?.close(); } };
   } catch {
     return own();

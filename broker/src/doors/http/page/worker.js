@@ -1,8 +1,8 @@
 // Shares one stream between all tabs, because a browser opens at most six connections to a broker, and each stream
 // takes one.
 //
-// A tab sends true when it wants the stream, and false when it does not. It receives the arguments with which `feed.js`
-// calls `hear`.
+// A tab sends the headers of its session when it wants the stream, because a worker cannot read the page's storage, and
+// false when it does not. It receives the arguments with which `feed.js` calls `hear`.
 
 import { Feed } from './feed.js';
 
@@ -16,7 +16,8 @@ const feed = new Feed((name, data) => {
   tabs.forEach((tab) => tab.postMessage([name, data]));
 });
 
-function want(tab) {
+function want(tab, headers) {
+  feed.headers = headers;
   tabs.add(tab);
   if (tabs.size === 1) feed.open();
   else if (first) tab.postMessage(first);
@@ -30,5 +31,5 @@ function rest(tab) {
 }
 
 addEventListener('connect', ({ ports: [tab] }) => {
-  tab.onmessage = ({ data }) => (data ? want(tab) : rest(tab));
+  tab.onmessage = ({ data }) => (data ? want(tab, data) : rest(tab));
 });

@@ -16,6 +16,7 @@ use utoipa::PartialSchema;
 
 use super::{Route, routes};
 use crate::doors::http::admission::Needs;
+use crate::doors::http::credential::SESSION_HEADER;
 use crate::doors::http::problem::{self, Details};
 
 const ABOUT: &str = "The HTTP interface of an AKLight broker. MONITORING.md describes the topics and payloads.
@@ -159,8 +160,8 @@ fn security_schemes() -> Value {
             "description": "AWS Signature Version 4 with the id and the secret of a key, for any region and service",
         },
         "session": {
-            "type": "apiKey", "in": "cookie", "name": "aklight_CLUSTER",
-            "description": "Set by `/auth/login` and `/auth/link`. CLUSTER is the cluster's name, as in `/cluster`",
+            "type": "apiKey", "in": "header", "name": SESSION_HEADER,
+            "description": "The `session_secret` from `/auth/login` or `/auth/link`. It is valid only together with the cookie that they set",
         },
     })
 }

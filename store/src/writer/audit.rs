@@ -1,0 +1,67 @@
+//! Recognizes the records that change alerting: actions on alerts, and the records that forget a machine or a consumer.
+//!
+//! Every protocol can write them, so the writer audits them, and not a protocol server. MONITORING.md describes the
+//! topics. Only clients with an account are audited.
+
+use aklight_common::record::Record;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::error::StoreError;
+
+const ACTIONS: &str = "actions/alerts";
+const MACHINES: &str = "info/docker/";
+const CONSUMERS: &str = "consumers/";
+
+/// What is written for an audited record.
+pub struct AuditedWrite {
+    /// The action for the audit log.
+    pub action: String,
+    /// The payload that is stored instead of the client's, if any.
+    pub payload: Option<Vec<u8>>,
+}
+
+#[derive(Deserialize)]
+struct ConsumerStatus {
+    state: String,
+}
+
+/// Whether records of this topic may be audited. This check is cheap.
+#[inline]
+pub fn is_audited_topic(topic: &str) -> bool {
+    let is_below =
+        |prefix: &str| topic.strip_prefix(prefix).is_some_and(|name| !name.contains('/'));
+    topic == ACTIONS || is_below(MACHINES) || is_below(CONSUMERS)
+}
+
+/// Returns what to write for a record of `account`, or `None` if the record is not audited.
+///
+/// # Errors
+/// When an action is not a JSON object, so that its author cannot be set.
+pub fn audited_write(
+    account: &str,
+    record: &Record<'_>,
+) -> Result<Option<AuditedWrite>, StoreError> {
+    let Record { topic, payload, .. } = *record;
+    if topic == ACTIONS {
+        return audited_action(account, payload).map(Some);
+    }
+    let is_forgotten = |status: ConsumerStatus| status.state == "forgotten";
+    let forgets = is_audited_topic(topic)
+        && (topic.starts_with(MACHINES) || serde_json::from_slice(payload).is_ok_and(is_forgotten));
+    Ok(forgets.then(|| AuditedWrite { action: format!("forget {topic}"), payload: None }))
+}
+
+fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreError> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(payload).map_err(|_| {
+        StoreError::Invalid(format!(
+            "a record of {ACTIONS} must be a JSON object with the fields action, rule and match"
+        ))
+    })?;
+    fields.insert("by".to_owned(), account.into());
+    let [action, rule, pattern] = ["action", "rule", "match"]
+        .map(|name| fields.get(name).and_then(Value::as_str).unwrap_or("?"));
+    let until = fields.get("until").map(|until| format!(" until {until}")).unwrap_or_default();
+    let action = format!("act on alerts: {action} {rule} for {pattern}{until}");
+    Ok(AuditedWrite { action, payload: Some(Value::Object(fields).to_string().into_bytes()) })
+}
