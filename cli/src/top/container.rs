@@ -76,8 +76,12 @@ impl Cpu {
     /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
     /// 1.
     pub fn share(&self) -> f64 {
-        let most = if self.limit_cpus > 0.0 { self.limit_cpus } else { self.cpus.max(1.0) };
-        self.percent / 100.0 / most
+        self.percent / 100.0 / self.available()
+    }
+
+    /// Returns the number of CPUs that may be used: the limit, or all CPUs if there is none.
+    pub fn available(&self) -> f64 {
+        if self.limit_cpus > 0.0 { self.limit_cpus } else { self.cpus.max(1.0) }
     }
 }
 

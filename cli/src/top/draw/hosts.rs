@@ -121,8 +121,8 @@ fn row<'a>(
             cells.extend([
                 Cell::from(Span::styled("CPU", quiet)),
                 Line::from(bar(theme, cpu.share(), shape.bar)).into(),
-                right(format!("{}% of {}", percent(cpu.percent), cpus(cpu.cpus))),
-                sparkline(&curve, PERCENT_LEAST, theme.blocks()).into(),
+                right(format!("{}% of {}", percent(100.0 * cpu.share()), cpus(cpu.available()))),
+                sparkline(&curve, PERCENT_LEAST * cpu.available(), theme.blocks()).into(),
             ]);
         }
         None => cells.extend([const { "" }; 4].map(Cell::from)),

@@ -5,7 +5,7 @@ import { Chart } from './chart.js';
 import { el, setAttribute, setText } from './dom.js';
 import { eventList } from './events.js';
 import { bytes, duration, inUnit, moment, percent, rate } from './format.js';
-import { FIELDS, history } from './history.js';
+import { FIELDS, history, memoryHistory } from './history.js';
 import { METRICS } from './metrics.js';
 import { Span } from './span.js';
 import { clockOf, stateOf } from './state.js';
@@ -53,14 +53,14 @@ export class ContainerView {
   makeCharts() {
     const aim = (at) => Object.values(this.charts).forEach(({ chart }) => chart.point(at));
     const memory = (value) => {
-      const limit = this.thing()?.metrics.memory?.limit_bytes;
-      return limit ? ` · ${bytes(value / 100 * limit)} of ${bytes(limit)}` : '';
+      const limit = this.thing()?.info?.limit_bytes;
+      return limit > 0 ? ` · ${percent(100 * value / limit)} of ${bytes(limit)}` : '';
     };
     const pick = (from, to) => this.span.pick(from, to);
     const make = (wanted, options) => ({ wanted, chart: new Chart({ aim, pick, ...options }) });
     this.charts = {
       cpu: make(['cpu/value'], { title: 'CPU', lines: ['CPU'], show: percent, least: 2 }),
-      memory: make(['memory/value'], { title: 'Memory', lines: ['Memory'], show: percent, least: 2, detail: memory }),
+      memory: make(['memory/bytes'], { title: 'Memory', lines: ['Memory'], show: bytes, least: 4096, binary: true, detail: memory }),
       network: make(['network/rx_bytes_s', 'network/tx_bytes_s', 'network/value'], { title: 'Network', lines: ['↓', '↑', 'both ways'], show: rate, least: 1000 }),
       disk: make(['disk/read_bytes_s', 'disk/written_bytes_s', 'disk/value'], { title: 'Disk', lines: ['read', 'written', 'both ways'], show: rate, least: 1000 }),
       throttling: make(['throttling/value', 'pressure/value'], { title: 'Throttled, and pressure', lines: ['throttled', 'pressure'], show: percent, least: 10 }),
@@ -80,10 +80,14 @@ export class ContainerView {
     const { chosen, minutes } = this.span;
     const [from, to] = this.span.ends().map(Math.floor);
     try {
-      const match = `metrics/docker/${this.producer}/${this.container}/+`;
-      const { lines, step, isSampled } = await history({ match, from, to, behind: this.store.behind(this.producer) });
+      const prefix = `metrics/docker/${this.producer}/${this.container}`;
+      const behind = this.store.behind(this.producer);
+      const [{ lines, step, isSampled }, memory] = await Promise.all([
+        history({ match: `${prefix}/+`, from, to, behind }),
+        memoryHistory({ topic: `${prefix}/memory`, from, to, behind }),
+      ]);
       if (chosen !== this.span.chosen) return;
-      this.lines = lines;
+      this.lines = lines.set('memory/bytes', memory);
       this.loaded = { step };
       setAttribute(this.plots, 'data-minutes', minutes);
       this.tell(isSampled ? SAMPLED : '');
@@ -127,7 +131,7 @@ export class ContainerView {
     if (producer !== this.producer || container !== this.container) return;
     if (kind === 'events') this.loadEvents();
     if (kind !== 'metrics' || !this.loaded || !this.span.isLive) return;
-    for (const field of FIELDS.split(',')) {
+    for (const field of [...FIELDS.split(','), 'bytes']) {
       const value = payload[field];
       if (typeof value !== 'number') continue;
       const key = `${metric}/${field}`;
@@ -154,7 +158,7 @@ export class ContainerView {
     const { info, metrics } = this.thing() ?? {};
     return {
       cpu: info?.limit_cpus > 0 ? [[info.limit_cpus * 100, `limit ${info.limit_cpus} CPU`]] : [],
-      memory: info?.limit_bytes > 0 ? [[100, `limit ${bytes(info.limit_bytes)}`]] : [],
+      memory: info?.limit_bytes > 0 ? [[info.limit_bytes, `limit ${bytes(info.limit_bytes)}`]] : [],
       ...Object.fromEntries(PLAIN.map(({ name }) => [name, metrics?.[name]?.limit > 0 ? [[metrics[name].limit, `limit ${metrics[name].limit}`]] : []])),
     };
   }

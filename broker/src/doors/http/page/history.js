@@ -19,3 +19,29 @@ export async function history({ match, from, to, fields = FIELDS, behind, name =
   const lines = new Map(series.map(({ topic, field, points }) => [`${name(topic)}/${field}`, points.filter((point) => point.every(isNumber))]));
   return { lines, step, isSampled: series.some(({ source }) => source === 'sampled') };
 }
+
+/** Returns the payload of a topic's newest record, however old it is, or an empty object. */
+export async function newestPayload(topic) {
+  const { records } = await get('api/last', { match: topic });
+  return records[0]?.payload ?? {};
+}
+
+// The memory use in percent has two decimal places. From this value on, that is within half a percent of the bytes.
+const PRECISE_PERCENT = 1;
+
+/** Returns the memory use of the container with this `topic`, as points in bytes.
+ *
+ * Only samples have the bytes. Rollups have the percentage of the limit. It is used for steps whose samples are
+ * deleted, and for those of which only some samples were read, because they could miss a peak. */
+export async function memoryHistory({ topic, from, to, behind }) {
+  const load = (fields) => history({ match: topic, from, to, behind, fields });
+  const [samples, rollups, newest] = await Promise.all([load('bytes,limit_bytes'), load('value'), newestPayload(topic)]);
+  const byTime = (field) => new Map((samples.lines.get(`memory/${field}`) ?? []).map((point) => [point[0], point]));
+  const [points, limits] = [byTime('bytes'), byTime('limit_bytes')];
+  for (const [at, ...percents] of rollups.lines.get('memory/value') ?? []) {
+    const total = limits.get(at)?.[1] ?? newest.limit_bytes;
+    const isBetter = !points.has(at) || (samples.isSampled && percents[0] >= PRECISE_PERCENT);
+    if (total > 0 && isBetter) points.set(at, [at, ...percents.map((percent) => percent / 100 * total)]);
+  }
+  return [...points.values()].sort(([a], [b]) => a - b);
+}

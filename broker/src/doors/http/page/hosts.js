@@ -68,7 +68,8 @@ class Card {
     if (host.isShared()) notes.unshift('another producer sends under this name: start one of them with another --id');
     setText(this.note, silent ? `no sample for ${duration(store.now() - host.seen)}` : notes.filter(Boolean).join(' · '));
     const cpus = host.number('cpu', 'limit_cpus') ?? host.number('cpu', 'cpus');
-    setText(cpu.big, percent(host.number('cpu')));
+    // A sample's value is in percent of one CPU. A host is shown in percent of all its CPUs.
+    setText(cpu.big, percent(host.number('cpu') / (cpus || 1)));
     setText(cpu.small, cpus ? `of ${cpus} CPU` : '');
     setText(memory.big, percent(host.number('memory')));
     setText(memory.small, host.number('memory', 'bytes') === undefined ? '' : `${bytes(host.number('memory', 'bytes'))} of ${bytes(host.number('memory', 'limit_bytes'))}`);
@@ -79,7 +80,7 @@ class Card {
     setText(disk.big, fullest ? `${percent(fullest.used)} full` : rate(host.number('disk')));
     setText(disk.small, fullest ? [disks.length > 1 && fullest.mount, rate(host.number('disk'))].filter(Boolean).join(' · ') : '');
     setAttribute(disk.root, 'title', disks.map(({ mount, used }) => `${mount} ${percent(used)}`).join('\n') || null);
-    cpu.line.draw(host.spark.cpu, store.now(), 10);
+    cpu.line.draw(host.spark.cpu, store.now(), 10 * (cpus || 1));
     memory.line.draw(host.spark.memory, store.now(), 100);
     network.line.draw(host.spark.network, store.now(), 1000);
   }

@@ -10,7 +10,7 @@ import { about, plain } from './topics.js';
 
 // Memory is shown in bytes, because percentages of each container's own limit cannot be added.
 const KINDS = {
-  cpu: { name: 'CPU', show: percent, least: 2 },
+  cpu: { name: 'CPU', title: 'CPU, in percent of the host', show: percent, least: 2 },
   memory: { name: 'Memory', show: bytes, least: 1 << 20, binary: true },
   network: { name: 'Network', show: rate, least: 1000 },
   disk: { name: 'Disk', show: rate, least: 1000 },
@@ -60,13 +60,13 @@ export class Shares {
   choose(name) {
     kind = name;
     Object.keys(KINDS).forEach((one, place) => setAttribute(this.buttons[place], 'aria-pressed', String(one === name)));
-    const { name: title, show, least, binary } = KINDS[name];
+    const { title = KINDS[name].name, show, least, binary } = KINDS[name];
     this.chart = new Stack({ title, lines: [], show, least, binary, aim: this.aim, pick: (from, to) => this.span.pick(from, to) });
     this.place.replaceChildren(this.chart.root);
   }
 
-  /** Loads the data of the selected kind. */
-  async load() {
+  /** Loads the data of the selected kind. CPU use is shown in percent of the host's `cpus`. */
+  async load(cpus) {
     const asked = [kind, this.span.chosen];
     const [from, to] = this.span.ends().map(Math.floor);
     // The total of the machine is loaded only for CPU and memory. For network and disk, the values of the containers
@@ -80,16 +80,16 @@ export class Shares {
     // Memory in bytes is used where it is known. Summaries of samples (rollups) contain it only in percent.
     const exact = new Set(series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
     const wanted = series.filter(({ topic, field }) => (field === 'bytes') === exact.has(topic));
-    const used = wanted.map(({ topic, field, points }) => this.used(about(topic).container, field, points.filter((point) => point.every(isNumber))));
+    const used = wanted.map(({ topic, field, points }) => this.used(about(topic).container, field, points.filter((point) => point.every(isNumber)), cpus));
     used.sort((a, b) => b.mean - a.mean);
     this.draw(used.filter(({ container }) => container), { from, to, step });
     this.listAll(used);
   }
 
-  used(container, field, points) {
+  used(container, field, points, cpus) {
     const thing = container ? this.store.containers.get(`${this.producer}/${container}`) : this.store.hosts.get(this.producer);
     const limit = thing?.metrics.memory?.limit_bytes;
-    const factor = kind === 'memory' && field === 'value' ? (limit ?? 0) / 100 : 1;
+    const factor = kind === 'memory' && field === 'value' ? (limit ?? 0) / 100 : 1 / (kind === 'cpu' ? cpus : 1);
     const values = points.map(([at, value, , highest]) => [at, value * factor, highest * factor]);
     const mean = values.reduce((sum, [, value]) => sum + value, 0) / Math.max(1, values.length);
     return { container, values, mean, highest: Math.max(0, ...values.map(([, , highest]) => highest)) };
