@@ -1,6 +1,7 @@
 //! Aggregations over series: `sum by (job) (…)`, `quantile`, `topk` and `count_values`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use crate::data::{Error, Line};
 use crate::expr::Grouping;
@@ -68,21 +69,33 @@ pub fn count_values(
     mut admit: impl Admit,
 ) -> Result<Vec<Line>, Error> {
     check_label(label)?;
-    let mut counts = BTreeMap::<Labels, Vec<Option<f64>>>::new();
+    // The counts are found by group and then by value, so that long labels are not compared for each sample.
+    let mut groups = BTreeMap::<Labels, BTreeMap<String, Vec<Option<f64>>>>::new();
     for line in lines {
         let mut labels = grouping.of(&line.labels);
+        labels.remove(label);
+        let by_value = groups.entry(labels.clone()).or_default();
         for (step, value) in line.values.iter().enumerate() {
             let Some(value) = value else { continue };
             let text = value.to_string().replace("-inf", "-Inf").replace("inf", "+Inf");
-            labels.insert(label.to_owned(), text);
-            if !counts.contains_key(&labels) {
-                admit(&labels)?;
-                counts.insert(labels.clone(), vec![None; line.values.len()]);
-            }
-            if let Some(counts) = counts.get_mut(&labels) {
-                *counts[step].get_or_insert(0.0) += 1.0;
-            }
+            let counts = match by_value.entry(text) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    labels.insert(label.to_owned(), new.key().clone());
+                    admit(&labels)?;
+                    new.insert(vec![None; line.values.len()])
+                }
+            };
+            *counts[step].get_or_insert(0.0) += 1.0;
         }
     }
-    Ok(counts.into_iter().map(|(labels, values)| Line { labels, values }).collect())
+    let mut lines = Vec::new();
+    for (labels, by_value) in groups {
+        for (text, values) in by_value {
+            let mut labels = labels.clone();
+            labels.insert(label.to_owned(), text);
+            lines.push(Line { labels, values });
+        }
+    }
+    Ok(lines)
 }

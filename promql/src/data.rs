@@ -166,7 +166,7 @@ pub trait Source {
     /// The error ends the query.
     fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error>;
 
-    /// Called for each series that the evaluator computes, so that the source can end a query that takes too long.
+    /// Called for each node and each series that the evaluator computes, so that the source can end a query early.
     ///
     /// # Errors
     /// The error ends the query.

@@ -101,6 +101,7 @@ impl Evaluator<'_> {
     }
 
     fn scalar(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<f64>, Error> {
+        self.admit(&Labels::new(), steps)?;
         Ok(match expr {
             Expr::Number(number) => vec![*number; steps.count()],
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
@@ -123,7 +124,9 @@ impl Evaluator<'_> {
     }
 
     fn vector(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<Line>, Error> {
-        distinct(match expr {
+        // Each node counts as one series, because functions such as `absent` create one.
+        self.admit(&Labels::new(), steps)?;
+        let lines = distinct(match expr {
             Expr::Selector { matchers, offset_ms } => {
                 self.instants(matchers, steps.earlier_by(*offset_ms), |sample| sample.value)?
             }
@@ -134,7 +137,9 @@ impl Evaluator<'_> {
             Expr::Binary(binary) => self.binary(binary, steps)?,
             // The parser allows no other node where a vector is needed.
             _ => Vec::new(),
-        })
+        })?;
+        self.source.check_time()?;
+        Ok(lines)
     }
 
     /// Returns the series of a selector, sorted by their labels. Their samples are sorted by time.

@@ -16,6 +16,10 @@ use crate::windows::OverTime;
 /// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
 const LABEL_BYTES_MAX: usize = 16 << 10;
 
+/// The maximum product of the lengths of a regular expression and of the label that `label_replace` matches it against.
+/// A match takes time in proportion to this product, here about a second, and cannot be interrupted.
+const MATCH_COST_MAX: usize = 32 << 20;
+
 /// A callback that gets the labels of each new series. It fails if the query has used up its memory or time.
 pub trait Admit: FnMut(&Labels) -> Result<(), Error> {}
 
@@ -155,10 +159,17 @@ pub fn values_at(lines: &[Line], step: usize) -> impl Iterator<Item = f64> {
 /// the label to set, its new value, the label to read, and the regular expression.
 pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
     let [target, replacement, source, regex] = texts[..] else { return Ok(()) };
+    let regex_bytes = regex.len();
     let regex = anchored(regex).map_err(Error::Failed)?;
     let groups = replacement.matches('$').count();
     relabel(lines, target, admit, |labels| {
-        let Some(found) = regex.captures(get(labels, source)) else { return Ok(None) };
+        let text = get(labels, source);
+        if regex_bytes * text.len() > MATCH_COST_MAX {
+            let reason =
+                "the regular expression is too long for such a long label: shorten one of them";
+            return Err(Error::Failed(reason.to_owned()));
+        }
+        let Some(found) = regex.captures(text) else { return Ok(None) };
         check_length(groups * found[0].len())?;
         let mut value = String::new();
         found.expand(replacement, &mut value);

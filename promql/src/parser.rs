@@ -17,6 +17,9 @@ const OPERANDS_MAX: usize = 200;
 /// regular expression of a megabyte.
 const MATCHERS_MAX: usize = 200;
 
+/// The maximum number of labels in a list such as `by (…)`. Each label of each series is compared with the whole list.
+const NAMES_MAX: usize = 200;
+
 /// The evaluation interval of a subquery that specifies none, as in `x[5m:]`. It is the default of Prometheus.
 const SUBQUERY_MS: i64 = 60_000;
 
@@ -155,7 +158,12 @@ impl<'a> Parser<'a> {
     }
 
     fn names(&mut self) -> Result<Vec<String>, Error> {
-        self.list(["(", ")"], |parser| parser.label().map(str::to_owned))
+        let at = self.next;
+        let names = self.list(["(", ")"], |parser| parser.label().map(str::to_owned))?;
+        if names.len() > NAMES_MAX {
+            return self.fail(at, &format!("a list has at most {NAMES_MAX} labels"));
+        }
+        Ok(names)
     }
 
     fn label(&mut self) -> Result<&'a str, Error> {

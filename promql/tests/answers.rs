@@ -126,7 +126,20 @@ fn a_hostile_query_gets_an_error() {
         (nested("(", ")", 100_000), "at most 200 operands"),
         (nested("-", "", 100_000), "at most 200 operands"),
         (nested("", "+1", 100_000), "at most 200 operands"),
+        (nested("", "^1", 100_000), "at most 200 operands"),
+        (nested("sum(", ")", 100_000), "at most 200 operands"),
+        (format!("a{{b=~'{}{}'}}", "(?:".repeat(9000), ")".repeat(9000)), "regular expression"),
         (nested("label_replace(", doubling, 30), "too long"),
+        (format!("sum by ({}) (temperature)", "a,".repeat(201)), "at most 200 labels"),
+        (
+            format!(
+                "label_replace(label_replace(vector(1), 'a', '{}', '', ''), 'b', '', 'a', '{}')",
+                "a".repeat(16_000),
+                "b".repeat(4000)
+            ),
+            "too long for such a long label",
+        ),
+        (format!("({})[1d:1s]", nested("absent(a) or (", ")", 60)), "too much memory"),
         ("temperature[1000y:1ms]".to_owned(), "over 100000 steps"),
         ("temperature[9999999999999999999y]".to_owned(), "is not a number, or a duration"),
         (r#"a{b=~"(((a{999}){999}){999})"}"#.to_owned(), "regular expression"),
@@ -142,5 +155,11 @@ fn a_hostile_query_gets_an_error() {
         assert!(error.to_string().contains(says), "{query:.60}: {error}");
     }
     // The deepest tree that is allowed fits on the stack of a test's thread, which is as large as a broker's.
-    assert_eq!(at_now(&nested("abs(", ")", 199), &mut stored()).expect("an answer").len(), 3);
+    for (open, close) in
+        [("abs(", ")"), ("(", ")"), ("-", ""), ("1^", ""), ("", "+1"), ("max without () (", ")")]
+    {
+        assert_eq!(at_now(&nested(open, close, 199), &mut stored()).expect(open).len(), 3);
+    }
+    let subqueries = nested("last_over_time(", "[1ms:1s])", 199);
+    assert_eq!(at_now(&subqueries, &mut stored()).expect("an answer").len(), 3);
 }
