@@ -299,18 +299,12 @@ fn strangers_cannot_push_the_refusals_of_an_account_out_of_the_audit_log() {
 #[test]
 fn the_padding_of_a_chunked_body_is_not_kept_in_memory() {
     let site = Site::closed();
-    let peak_kib = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", site.broker.pid()));
-        let status = status.expect("it runs");
-        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
-        peak.and_then(|kib| kib.parse::<u64>().ok()).expect("a number")
-    };
     let log_in = |padding| {
         let chunks = format!("1{}\r\nx\r\n", " ".repeat(padding)).repeat(4000);
         let head = "POST /auth/login HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n";
         let answer = site.send(&format!("{head}{JSON}\r\n{chunks}0\r\n\r\n")).lines().next();
         assert_eq!(answer.expect("a line").expect("read"), "HTTP/1.1 400 Bad Request");
-        peak_kib()
+        site.broker.peak_kib()
     };
     let (plain, padded) = (log_in(0), log_in(8000));
     assert!(padded < plain + 8_000, "{plain} KiB became {padded}");

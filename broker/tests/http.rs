@@ -785,6 +785,26 @@ fn records_that_were_too_much_to_read_come_with_the_next_question() {
     assert_eq!(number(&older["records"][0]), oldest - 1);
 }
 
+#[test]
+fn records_that_do_not_fit_into_a_reply_are_not_kept_in_memory() {
+    let (_folder, broker) = broker();
+    let mut nc = broker.connect();
+    // JSON takes six bytes for each byte of this payload.
+    let payload = "\u{1}".repeat(500_000);
+    for n in 0..60 {
+        assert!(nc.ask(&format!("PRODUCE|t/{n}|k|{payload}")).starts_with("ACK|"));
+    }
+    let before = broker.peak_kib();
+    let reply = json(broker.http, "/api/last?match=t/%23");
+    let topics = reply["records"].as_array().expect("a list").iter().map(|it| &it["topic"]);
+    assert_eq!(json!(topics.collect::<Vec<_>>()), json!(["t/55", "t/56", "t/57", "t/58", "t/59"]));
+    assert_eq!(reply["left_out"], 55);
+    let reply = json(broker.http, "/api/records?match=t/%23");
+    assert_eq!((&reply["records"][0]["topic"], &reply["left_out"]), (&json!("t/59"), &json!(55)));
+    let after = broker.peak_kib();
+    assert!(after < before + 130_000, "{before} KiB became {after}");
+}
+
 /// Sends a POST request with the content type `kind`, for a body that is not JSON.
 fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, String) {
     let head = format!("POST {path} HTTP/1.1\r\nContent-Type: {kind}\r\n");

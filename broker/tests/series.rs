@@ -1,5 +1,9 @@
 //! Tests metrics with labels: OTLP in, and PromQL out. `.ci/metrics` adds real senders, and compares with Prometheus.
 
+#[path = "series/limits.rs"]
+mod limits;
+#[path = "series/repeats.rs"]
+mod repeats;
 mod support;
 
 use std::io::{Read, Write};

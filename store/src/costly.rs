@@ -19,10 +19,16 @@ impl Costly {
     /// Waits until all earlier work has finished, and then runs `work`.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.0.acquire().await;
-        match Handle::current().runtime_flavor() {
-            // A simulation has only one thread, so the work runs on that thread.
-            RuntimeFlavor::CurrentThread => work(),
-            _ => block_in_place(work),
-        }
+        run_blocking(work)
+    }
+}
+
+/// Runs `work`, which may take long, while another thread takes over the runtime's other tasks. The caller must limit
+/// how many calls run at once.
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        // A simulation has only one thread, so the work runs on that thread.
+        RuntimeFlavor::CurrentThread => work(),
+        _ => block_in_place(work),
     }
 }

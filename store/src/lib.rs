@@ -49,7 +49,7 @@ pub use control::{
     AlertingCheck, BrokerState, BrokerView, Change, ClusterView, GroupView, Obstacle,
     PartitionView, ReplicaView,
 };
-pub use costly::Costly;
+pub use costly::{Costly, run_blocking};
 pub use error::{Gap, StoreError};
 pub use node::{Addresses, Environment, Node, NodeError, OpenLog};
 pub use partition::desk::Wanted;

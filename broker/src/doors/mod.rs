@@ -3,9 +3,10 @@
 //! Each module has two entry points. `serve` accepts TCP connections. `converse` serves one connection over any reader
 //! and writer, so that a test or the simulation can use it without a socket.
 //!
-//! Three modules are not protocols. `framed` holds the code that Kafka and MQTT share: their ports, and the input and
+//! Four modules are not protocols. `framed` holds the code that Kafka and MQTT share: their ports, and the input and
 //! output of a connection. `shared` encodes new records once for all subscribers of a protocol. `unread` limits the
-//! memory of the answers that workers have not read.
+//! memory of the responses that clients have not read. `permits` keeps one account from taking all permits for
+//! expensive work.
 
 pub mod framed;
 pub mod http;
@@ -13,5 +14,6 @@ pub mod kafka;
 pub mod line;
 pub mod mqtt;
 pub mod peer;
+mod permits;
 mod shared;
 mod unread;

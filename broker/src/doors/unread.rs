@@ -1,4 +1,4 @@
-//! Limits the memory of the answers that workers have not read yet.
+//! Limits the memory of the answers that clients have not read yet.
 //!
 //! An answer has up to 4 MiB of messages, and stays in memory until its client has read it. A protocol has thousands of
 //! connections, so its answers share a budget.
@@ -9,6 +9,8 @@
 //!   may exceed [`ROOM_BYTES`]. Beyond [`BYTES_MAX`], the connections that have stalled longest are closed at once.
 //!
 //! The messages of a closed connection come back after their visibility timeout, unless `ack=auto` finished them.
+//!
+//! The responses to HTTP queries share a budget of their own ([`Unread::track`]). They reserve nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,6 +87,11 @@ impl Unread {
             }
         }
         Ok((queue.receive(wanted).await?, self.add(0, place)))
+    }
+
+    /// Counts a response for the connection that has `place`, until the returned bytes are written or dropped.
+    pub(super) fn track(self: &Arc<Self>, response: Bytes, place: &Arc<Place>) -> Bytes {
+        self.add(0, place).attach(response)
     }
 
     async fn reserve(

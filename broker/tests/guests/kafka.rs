@@ -7,6 +7,8 @@ use aklight_broker::doors::kafka::batch::{Batches, Producer};
 use aklight_broker::doors::kafka::wire::{Out, Reader};
 use aklight_common::ports;
 use aklight_common::record::{Extras, Stored};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use crate::support::{BrokerProcess, PATIENCE, TWO_SEGMENTS, command, wait_for};
@@ -33,6 +35,17 @@ pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
     };
     (0..count).for_each(|offset| batches.push(&mut bytes, offset, &record, false));
     batches.close(&mut bytes);
+    bytes
+}
+
+/// Returns a batch that claims one record. `records` is compressed with `codec`.
+fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
+    // A batch has its length at byte 8, its checksum at 17, its attributes at 21, and its records at 61.
+    let mut bytes = [&batch(None, 1)[..61], records].concat();
+    bytes[22] |= codec;
+    let (length, checksum) = (bytes.len() as u32 - 12, crc32c::crc32c(&bytes[21..]));
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
     bytes
 }
 
@@ -167,22 +180,41 @@ fn large_responses_that_are_not_read_share_a_memory_limit() {
 
 #[test]
 fn a_request_cannot_start_many_large_decoders() {
-    let mut bytes = batch(None, 1);
-    // A batch has its length at byte 8, its checksum at 17, its attributes at 21, and its records at 61.
-    let records = bytes.split_off(61);
+    let records = batch(None, 1).split_off(61);
     let mut encoder =
-        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max4MB), bytes);
+        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max4MB), Vec::new());
     encoder.write_all(&records).expect("compressed");
-    let mut bytes = encoder.finish().expect("compressed");
-    bytes[22] |= 3;
-    let (length, checksum) = (bytes.len() as u32 - 12, crc32c::crc32c(&bytes[21..]));
-    bytes[8..12].copy_from_slice(&length.to_be_bytes());
-    bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
+    let bytes = compressed_batch(3, &encoder.finish().expect("compressed"));
     let site = Site::start(&[]);
     let mut kafka = Kafka::connect(site.kafka);
     kafka.0.write_all(&produce(&[("a", &bytes[..]); 500])).expect("sent");
     let answers = kafka.produced();
     assert_eq!((answers[300], answers[499]), ((0, 300), (56, -1)));
+}
+
+#[test]
+fn decompression_does_not_delay_other_clients() {
+    const REQUESTS: usize = 100;
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(&vec![0; 1 << 20]).expect("compressed");
+    let zeros = compressed_batch(1, &encoder.finish().expect("compressed").repeat(25));
+    let requests = produce(&[("a", &zeros)]).repeat(REQUESTS);
+    let site = Site::start(&[]);
+    let mut flooding = [(); 8].map(|()| Kafka::connect(site.kafka));
+    for kafka in &flooding {
+        let (mut socket, requests) = (kafka.0.try_clone().expect("a socket"), requests.clone());
+        // The write fails when the test stops the broker.
+        std::thread::spawn(move || socket.write_all(&requests));
+    }
+    let before = site.broker.cpu_ticks();
+    wait_for("the broker decompresses", || site.broker.cpu_ticks() > before + 20);
+    let mut other = Kafka::connect(site.kafka);
+    (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
+    assert_eq!(flooding[0].produced(), [(10, -1)]);
+    // A response has 45 bytes.
+    flooding[0].0.set_nonblocking(true).expect("set");
+    let answered = flooding[0].0.read(&mut [0; 45 * REQUESTS]).unwrap_or_default() / 45;
+    assert!(answered < REQUESTS / 2, "the other client has waited for {answered} requests");
 }
 
 #[test]

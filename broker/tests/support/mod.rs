@@ -80,6 +80,22 @@ impl BrokerProcess {
         self.child.id()
     }
 
+    /// Returns the largest resident size that the process has had, in KiB.
+    pub fn peak_kib(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()));
+        let status = status.expect("it runs");
+        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+        peak.and_then(|kib| kib.parse().ok()).expect("a number")
+    }
+
+    /// Returns the CPU time that the process has used in user mode, in hundredths of a second.
+    pub fn cpu_ticks(&self) -> u64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("it runs");
+        // `utime` is the 12th field after the name of the program (proc(5)).
+        let ticks = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(11));
+        ticks.and_then(|ticks| ticks.parse().ok()).expect("a number")
+    }
+
     /// Waits for a line of the broker's log that contains `text`. The broker may have ended already.
     pub fn wait_for_log(&self, text: &str) -> String {
         let deadline = Instant::now() + PATIENCE;

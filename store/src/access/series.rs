@@ -31,11 +31,24 @@ impl Access {
         topics: &[&str],
         sink: &mut dyn FnMut(usize, &Record<'_>),
     ) -> Result<(), StoreError> {
-        let rights = self.caller.rights()?;
-        if let Some(topic) = topics.iter().find(|topic| !rights.may_write(topic.as_bytes())) {
-            self.check_writing(topic)?;
-        }
+        self.check_writing_all(topics)?;
         show_named(&self.store.partitions, topics, sink)
+    }
+
+    /// Like [`Self::spans_of`], for detecting duplicates of older records. As with [`Self::last_written`], the records
+    /// must not be shown to the client.
+    ///
+    /// # Errors
+    /// When the caller may not write one of the topics.
+    pub fn spans_written(&self, topics: &[&str], budget: usize) -> Result<Spans<'_>, StoreError> {
+        self.check_writing_all(topics)?;
+        Ok(self.spans_among(topics, budget))
+    }
+
+    fn check_writing_all(&self, topics: &[&str]) -> Result<(), StoreError> {
+        let rights = self.caller.rights()?;
+        let denied = topics.iter().find(|topic| !rights.may_write(topic.as_bytes()));
+        denied.map_or(Ok(()), |topic| self.check_writing(topic))
     }
 
     /// Returns the number of time series in the log. If `source` (`job/instance`) is given, only its series count.
@@ -52,9 +65,12 @@ impl Access {
     /// # Errors
     /// When the caller's credential was revoked.
     pub fn spans_of(&self, topics: &[&str], budget: usize) -> Result<Spans<'_>, StoreError> {
-        let topics = self.readable_of(topics)?;
-        let prepare = |partition| (partition, Names::among(partition, &topics), budget);
-        Ok(Spans(self.store.partitions.iter().map(prepare).collect()))
+        Ok(self.spans_among(&self.readable_of(topics)?, budget))
+    }
+
+    fn spans_among(&self, topics: &[&str], budget: usize) -> Spans<'_> {
+        let prepare = |partition| (partition, Names::among(partition, topics), budget);
+        Spans(self.store.partitions.iter().map(prepare).collect())
     }
 
     /// Passes hourly summaries to `sink`, for the hours since `from_ms` whose raw samples retention has already

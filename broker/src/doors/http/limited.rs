@@ -34,6 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use super::body;
 use super::problem::Problem;
+use crate::doors::permits::{AccountSemaphore, Permit};
 use crate::places::{Place, Places};
 
 /// The maximum number of connections that have not shown a valid credential. On an open broker this is enough for a
@@ -195,6 +196,10 @@ pub(super) enum Turn {
 /// The maximum number of concurrent requests of each kind, in the order of [`Turn`].
 const TURNS_MAX: [usize; 5] = [32, 8, 8, 8, 4];
 
+/// The maximum number of concurrent [`Turn::Questions`] of one account. The remaining ones are left to other accounts,
+/// which may have the same address behind a proxy.
+const ACCOUNT_QUESTIONS_MAX: usize = 16;
+
 const _: () = {
     let [questions, orders, scrapes, accounts, logins] = TURNS_MAX;
     assert!(questions + orders + scrapes + accounts + logins < STRANGERS_MAX);
@@ -203,6 +208,7 @@ const _: () = {
 /// Limits how many requests of each kind run at the same time.
 pub(super) struct Turns {
     kinds: [Arc<Places>; TURNS_MAX.len()],
+    account_questions: AccountSemaphore,
     messaging: Arc<Places>,
     long_bodies: Arc<Places>,
     unproven_bodies: Arc<Places>,
@@ -216,6 +222,7 @@ impl Turns {
     pub(super) fn new(clock: &SharedClock) -> Self {
         Self {
             kinds: TURNS_MAX.map(|max| Places::new(max, Duration::ZERO, clock.clone())),
+            account_questions: AccountSemaphore::new(KNOWN_MAX, ACCOUNT_QUESTIONS_MAX),
             messaging: Places::new(MESSAGING_MIN, Duration::ZERO, clock.clone()),
             long_bodies: Places::new(LONG_BODIES_MAX, LONG_BODY_MIN, clock.clone()),
             unproven_bodies: Places::new(UNPROVEN_BODIES_MAX, UNPROVEN_BODY_MIN, clock.clone()),
@@ -270,6 +277,13 @@ impl Turns {
         Ok(bytes)
     }
 
+    /// Waits until the connection's account is below its own limit for this kind of request, if there is one.
+    async fn account_permit(&self, kind: Turn, lease: &Lease) -> Option<Permit> {
+        let Turn::Questions = kind else { return None };
+        let account = lease.held.counted.lock().as_ref()?.0.clone();
+        Some(self.account_questions.acquire(&account).await)
+    }
+
     /// Waits until the number of running requests of this kind is below its limit, and then answers the request. Its
     /// body must have been read. Otherwise, a client that sends slowly would keep the requests of others waiting.
     pub(super) async fn run(
@@ -291,13 +305,15 @@ impl Turns {
         // must then be ended here, because the HTTP library (hyper) notices an eviction only when it uses the socket.
         // It does not use the socket until it has handled the requests already received.
         let connection = lease.place();
-        let place = match self.kinds.get(kind as usize) {
+        let (place, _permit) = match self.kinds.get(kind as usize) {
             Some(places) => tokio::select! {
-                place = places.wait(lease.from()) => Some(place),
+                (permit, place) = async {
+                    (self.account_permit(kind, lease).await, places.wait(lease.from()).await)
+                } => (Some(place), permit),
                 () = sleep(TURN_WAIT) => return busy(),
                 () = connection.lost().cancelled() => return busy(),
             },
-            None => None,
+            None => (None, None),
         };
         lease.held.is_answer_due.store(place.is_none(), Ordering::Relaxed);
         connection.serve(true);

@@ -77,6 +77,12 @@ fn malformed() -> Refusal {
 }
 
 impl<'a> Batch<'a> {
+    /// Whether the header of an encoded batch names a compression.
+    pub(super) fn is_compressed(bytes: &[u8]) -> bool {
+        // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
+        bytes.get(CHECKED_FROM + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
+    }
+
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
     ///
     /// # Errors

@@ -12,6 +12,7 @@ use super::coordinator::Coordinator;
 use super::firsts::Firsts;
 use crate::config::{Limits, host_of};
 use crate::doors::framed::Common;
+use crate::doors::permits::AccountSemaphore;
 
 /// The memory that all connections may use for large answers to Fetch, in bytes.
 const ANSWERS_BYTES: usize = 128 << 20;
@@ -22,9 +23,14 @@ const OTHERS_BYTES: usize = 128 << 20;
 /// A request or a response counts as large above this size, in bytes.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
 
-/// The number of Produce requests that may be decompressed at once. Even a small request can expand to 48 MiB of memory
+/// The number of Produce requests that may be decoded at once. Even a small request can expand to 48 MiB of memory
 /// until its records are stored.
 const UNPACKING_MAX: usize = 8;
+
+/// How many of these requests may be compressed, in total and for one account. Each takes a thread. Both limits are
+/// below `UNPACKING_MAX`, so that requests without compression never wait for a decompression.
+const DECOMPRESSIONS_MAX: usize = 6;
+const ACCOUNT_DECOMPRESSIONS_MAX: usize = 2;
 
 /// The state that all Kafka connections share.
 pub struct KafkaDoor {
@@ -33,6 +39,7 @@ pub struct KafkaDoor {
     pub(super) answers: Arc<Semaphore>,
     others: Arc<Semaphore>,
     pub(super) unpacking: Semaphore,
+    pub(super) decompressions: AccountSemaphore,
     /// For each listener of this broker, the `host:port` that clients are told to connect to.
     advertised: Vec<String>,
 }
@@ -49,6 +56,7 @@ impl KafkaDoor {
             answers,
             others: Arc::new(Semaphore::new(OTHERS_BYTES)),
             unpacking: Semaphore::new(UNPACKING_MAX),
+            decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
             advertised,
         })
     }

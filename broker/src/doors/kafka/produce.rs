@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use aklight_common::PartitionId;
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::{Once, Record};
-use aklight_store::{GAPLESS, Outcome, Placed, Ticket, Writer};
+use aklight_store::{GAPLESS, Outcome, Placed, Ticket, Writer, run_blocking};
 use md5::{Digest as _, Md5};
 use tokio::task::consume_budget;
 
@@ -25,7 +25,7 @@ use super::door::Client;
 use super::names::pattern_of;
 use super::request::Topics;
 use super::unpack::too_much;
-use super::wire::Out;
+use super::wire::{List, Out};
 
 /// The maximum size of a request's records when they are stored, in bytes. They may all go into one batch of the log,
 /// which holds 32 MiB.
@@ -79,11 +79,16 @@ pub(super) async fn begin(
         -1..=1 => client.access.allow_states().await.map_err(Refusal::from),
         _ => Err(Refusal::new(INVALID_REQUIRED_ACKS, "acks is 0, 1 or -1")),
     };
+    let is_compressed =
+        asked.clone().any(|(_, mut batches)| batches.any(|(_, bytes)| Batch::is_compressed(bytes)));
+    let _decompression = match is_compressed {
+        true => Some(client.door.decompressions.acquire(client.access.caller().name()).await),
+        false => None,
+    };
     let _unpacking = client.door.unpacking.acquire().await;
     let (writer, counts) = (client.access.writer(), HashMap::new());
     let mut adding = Adding { client, writer, counts, room: STORED_BYTES_MAX };
-    let mut topics = Vec::new();
-    for (name, partitions) in asked {
+    let mut add_topic = |(name, partitions): (&str, List<'_, (i32, &[u8])>)| {
         let topic = allowed.clone().and_then(|()| writable(client, name));
         let add = |(index, bytes)| {
             let is_first = adding.room == STORED_BYTES_MAX;
@@ -94,8 +99,17 @@ pub(super) async fn begin(
                 added => (index, added),
             }
         };
-        topics.push((name.to_owned(), partitions.map(add).collect()));
-        consume_budget().await;
+        (name.to_owned(), partitions.map(add).collect::<Vec<_>>())
+    };
+    let mut topics = Vec::new();
+    if is_compressed {
+        // The size of a compressed request does not limit its cost: 25 KB can take a tenth of a second.
+        run_blocking(|| topics.extend(asked.map(add_topic)));
+    } else {
+        for topic in asked {
+            topics.push(add_topic(topic));
+            consume_budget().await;
+        }
     }
     Produced {
         bytes: STORED_BYTES_MAX - adding.room,

@@ -6,13 +6,14 @@
 //! records are read.
 
 use aklight_store::history;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::json;
 use utoipa::IntoParams;
 
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
+use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::History;
 
@@ -66,6 +67,7 @@ pub(crate) struct HistoryQuery {
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
+    ConnectInfo(lease): ConnectInfo<Lease>,
     asked: Asked<HistoryQuery>,
 ) -> Result<Response, Problem> {
     let question = parameters(asked)?;
@@ -86,7 +88,7 @@ pub(crate) async fn answer(
     }
     let Patterns(patterns) = question.r#match;
     let behind_ms = question.behind.unwrap_or_default();
-    let read = api.read(store, move |store| {
+    let read = api.read(store, &lease, move |store, _| {
         let lines = store.history_lines(&patterns, from)? * fields.len();
         if lines > LINES_MAX {
             return Err(Problem::nonsense(format!(

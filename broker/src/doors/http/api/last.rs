@@ -7,17 +7,18 @@
 //! the most recent ones are returned. `left_out` is then the number of omitted records.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use aklight_common::record::Record;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::shown::{Listing, put_record};
-use super::{ANSWER_BYTES_MAX, Api, Asked, Moment, Patterns, Visitor, parameters};
+use super::shown::{Listing, Page};
+use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
+use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Records;
 
@@ -86,13 +87,13 @@ fn has_words(record: &Record<'_>, words: &str) -> bool {
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
+    ConnectInfo(lease): ConnectInfo<Lease>,
     asked: Asked<LastQuery>,
 ) -> Result<Response, Problem> {
     let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } =
         parameters(asked)?;
     let from_us = from.map_or(0, |Moment(ms)| ms * 1000);
-    let read = api.read(store, move |store| {
-        let mut listing = Listing::default();
+    let read = api.read(store, &lease, move |store, cancelled| {
         let mut all = store.newest(&patterns)?;
         let is_left = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         all.retain(|newest| newest.time_us >= from_us && is_left(&newest.topic));
@@ -103,39 +104,31 @@ pub(crate) async fn answer(
         }
         let words = search.as_deref().unwrap_or_default().to_lowercase();
         let is_filtered = r#where.is_some() || !words.is_empty();
-        let limit = limit.unwrap_or(usize::MAX);
-        let (mut by_name, mut bytes) = (BTreeMap::new(), 0);
-        for some in all.chunks(TOGETHER) {
-            let is_full = by_name.len() >= limit || bytes >= ANSWER_BYTES_MAX;
-            if is_full && !is_filtered {
-                listing.leave_out(some.len());
+        // The key of a record is the index of its topic in `all`.
+        let (mut page, mut matching) = (Page::new(limit.unwrap_or(usize::MAX)), 0);
+        for (start, some) in (0..).step_by(TOGETHER).zip(all.chunks(TOGETHER)) {
+            if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
+                matching += some.len();
                 continue;
             }
-            let mut found = Vec::new();
+            let indexes: HashMap<_, usize> =
+                some.iter().map(|it| it.topic.as_str()).zip(start..).collect();
             let mut add = |_, _, record: &Record<'_>| {
-                if r#where.as_ref().is_none_or(|it| it.holds_of(record.payload))
+                if let Some(index) = indexes.get(record.topic)
+                    && !cancelled.is_cancelled()
+                    && r#where.as_ref().is_none_or(|it| it.holds_of(record.payload))
                     && has_words(record, &words)
                 {
-                    let mut shown = Vec::new();
-                    put_record(&mut shown, record);
-                    found.push((record.time_us, record.topic.to_owned(), shown));
+                    matching += 1;
+                    page.add(*index, record);
                 }
             };
             store.show(some, &mut add)?;
-            found.sort_unstable_by(|one, other| match search {
-                Some(_) => one.1.cmp(&other.1),
-                None => other.0.cmp(&one.0),
-            });
-            for (_, topic, shown) in found {
-                if by_name.len() < limit && bytes < ANSWER_BYTES_MAX {
-                    bytes += shown.len();
-                    by_name.insert(topic, shown);
-                } else {
-                    listing.leave_out(1);
-                }
-            }
         }
-        by_name.values().for_each(|shown| listing.push_shown(shown));
+        let (mut listing, mut records) = (Listing::default(), page.into_json(matching));
+        listing.leave_out(matching - records.len());
+        records.sort_unstable_by_key(|(index, _)| &all[*index].topic);
+        records.into_iter().for_each(|(_, json)| listing.push_shown(&json));
         Ok(listing.into_answer(store.now_us() / 1000))
     });
     read.await

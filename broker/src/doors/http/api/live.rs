@@ -162,6 +162,10 @@ impl Streaming {
         if let Some(gap) = pushed.gaps.first() {
             return Some(said("gap", &json!({ "error": gap.text })));
         }
+        if listing.left_out > 0 {
+            let error = "the new records are too large for one event";
+            return Some(said("gap", &json!({ "error": error })));
+        }
         if listing.is_empty() {
             return None;
         }

@@ -33,16 +33,21 @@ use axum::extract::{FromRef, Query};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
-use super::limited::STREAMS_MAX;
+use super::limited::{Lease, STREAMS_MAX};
 use super::problem::Problem;
 use super::{Shared, Visitor};
+use crate::doors::permits::AccountSemaphore;
+use crate::doors::unread::Unread;
 use crate::places::Places;
 
 /// The maximum number of requests that read the log at the same time. If there were more, people who reload a page
 /// would slow down producers.
-const QUESTIONS_MAX: usize = 2;
+const QUESTIONS_MAX: usize = 3;
+
+/// How many of these requests one account may have, so that its slow queries do not block other accounts.
+const ACCOUNT_QUESTIONS_MAX: usize = QUESTIONS_MAX - 1;
 
 /// The maximum number of patterns in a request. The tree of topics is searched once for each pattern.
 const PATTERNS_MAX: usize = 16;
@@ -51,10 +56,12 @@ const PATTERNS_MAX: usize = 16;
 /// usual size.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// The limits that all API requests share: on concurrent reads of the log, and on open event streams.
+/// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
+/// yet, and on open event streams.
 #[derive(Clone)]
 pub(crate) struct Api {
-    questions: Arc<Semaphore>,
+    questions: Arc<AccountSemaphore>,
+    pub(super) unread: Arc<Unread>,
     streams: Arc<Places>,
 }
 
@@ -70,26 +77,35 @@ impl FromRef<Shared> for Api {
 impl Api {
     pub(super) fn new(clock: SharedClock) -> Self {
         let streams = Places::new(STREAMS_MAX, Duration::ZERO, clock);
-        Self { questions: Arc::new(Semaphore::new(QUESTIONS_MAX)), streams }
+        let questions = Arc::new(AccountSemaphore::new(QUESTIONS_MAX, ACCOUNT_QUESTIONS_MAX));
+        Self { questions, unread: Arc::default(), streams }
     }
 
     /// Replies with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
-    /// acknowledged before the request.
-    pub(super) async fn read<F>(&self, store: Access, read: F) -> Result<Response, Problem>
+    /// acknowledged before the request. Its token is cancelled when the client leaves, and it should then return early.
+    pub(super) async fn read<F>(
+        &self,
+        store: Access,
+        lease: &Lease,
+        read: F,
+    ) -> Result<Response, Problem>
     where
-        F: FnOnce(&Access) -> Result<Vec<u8>, Problem> + Send + 'static,
+        F: FnOnce(&Access, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
         store.before_reading(None).await;
-        let turn = self.questions.clone().acquire_owned().await;
+        let permit = self.questions.acquire(store.caller().name()).await;
+        // This future is dropped when the connection ends.
+        let cancelled = CancellationToken::new();
+        let _cancel_on_drop = cancelled.clone().drop_guard();
         let reading = tokio::task::spawn_blocking(move || {
-            // `turn` is a semaphore permit that limits concurrent reads. It is held until the read is done, even if the
-            // client no longer waits for the reply.
-            let _turn = turn;
-            read(&store)
+            // The permit is held until the read has ended, even if the client no longer waits for the reply.
+            let _permit = permit;
+            read(&store, &cancelled)
         });
         let bytes =
             reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
-        Ok(([(header::CONTENT_TYPE, "application/json")], bytes).into_response())
+        let body = self.unread.track(bytes.into(), lease.place());
+        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
     }
 }
 

@@ -13,16 +13,20 @@
 //! left out of the reply, and the next request reads it again. But if the newer pieces held no matching records, the
 //! reply contains the records that were read from the incomplete piece.
 
+use std::cmp::Reverse;
+
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
 use aklight_store::Access;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::response::Response;
 use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
 use utoipa::IntoParams;
 
-use super::shown::{Listing, put_record};
+use super::shown::{Listing, Page};
 use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
+use crate::doors::http::limited::Lease;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Records;
 
@@ -94,16 +98,21 @@ impl TryFrom<String> for RecordPosition {
 pub(crate) async fn answer(
     State(api): State<Api>,
     Visitor(store): Visitor,
+    ConnectInfo(lease): ConnectInfo<Lease>,
     asked: Asked<RecordsQuery>,
 ) -> Result<Response, Problem> {
     let question = parameters(asked)?;
     if !question.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
         return Err(Problem::nonsense(format!("limit must be a number from 1 to {LIMIT_MAX}")));
     }
-    api.read(store, move |store| read(store, &question)).await
+    api.read(store, &lease, move |store, cancelled| read(store, &question, cancelled)).await
 }
 
-fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
+fn read(
+    store: &Access,
+    question: &RecordsQuery,
+    cancelled: &CancellationToken,
+) -> Result<Vec<u8>, Problem> {
     let now_us = store.now_us();
     let to = question.to.map_or(u64::MAX, |Moment(ms)| ms * 1000);
     let before = question.before;
@@ -113,52 +122,36 @@ fn read(store: &Access, question: &RecordsQuery) -> Result<Vec<u8>, Problem> {
     let limit = question.limit.unwrap_or(LIMIT_DEFAULT);
     let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX)?;
     let (mut end, mut length) = (to, PIECE_US);
-    // The records that were found, the newest first. Each is paired with its sort key (time, partition and offset), so
-    // that records from different partitions can be ordered.
-    let mut found: Vec<(RecordPosition, Vec<u8>)> = Vec::new();
+    let (mut page, mut found) = (Page::new(limit), 0);
     let mut whole = true;
-    while end > from && found.len() < limit && whole {
+    while end > from && found < limit && whole {
         let start = end.min(now_us).saturating_sub(length).max(from);
-        let mut piece = Vec::new();
+        let mut in_piece = 0;
         let mut add = |PartitionId(partition), Offset(offset), record: &Record<'_>| {
             let place = RecordPosition { time_us: record.time_us, partition, offset };
-            if before.is_some_and(|before| place >= before) {
-                return;
+            if before.is_none_or(|before| place < before) && !cancelled.is_cancelled() {
+                in_piece += 1;
+                page.add(Reverse(place), record);
             }
-            let mut shown = Vec::new();
-            put_record(&mut shown, record);
-            piece.push((place, shown));
-            keep_newest(&mut piece, 2 * limit, limit);
         };
         whole &= spans.read(&(start..end), &mut add)?;
-        if !whole && !found.is_empty() {
+        if !whole && found > 0 {
             break;
         }
-        let missing = limit - found.len();
-        keep_newest(&mut piece, missing, missing);
-        piece.reverse();
-        found.append(&mut piece);
+        found = limit.min(found + in_piece);
         (end, length) = (start, length.saturating_mul(LONGER));
     }
-    let mut listing = Listing::default();
-    found.iter().for_each(|(_, shown)| listing.push_shown(shown));
-    let shown = found.len() - listing.left_out;
+    // The records of an incomplete piece are the oldest ones, and `found` does not count them.
+    let (mut listing, records) = (Listing::default(), page.into_json(found));
+    records.iter().for_each(|(_, json)| listing.push_shown(json));
+    listing.leave_out(found - records.len());
+    let is_more = !whole || found == limit || listing.left_out > 0;
     let mut answer = listing.into_answer(now_us / 1000);
     answer.pop();
-    let is_more = !whole || found.len() == limit || shown < found.len();
-    let last = found[..shown].last().filter(|_| is_more);
-    let next = last.map_or("null".to_owned(), |(place, _)| {
+    let last = records.last().filter(|_| is_more);
+    let next = last.map_or("null".to_owned(), |(Reverse(place), _)| {
         format!("\"{}-{}-{}\"", place.time_us, place.partition, place.offset)
     });
     answer.extend_from_slice(format!(",\"whole\":{whole},\"next\":{next}}}").as_bytes());
     Ok(answer)
-}
-
-/// Sorts the records by time and keeps only the newest `kept` of them. To avoid frequent sorting, a caller can pass a
-/// `max` above `kept`. The call then does nothing until there are more than `max` records.
-fn keep_newest(piece: &mut Vec<(RecordPosition, Vec<u8>)>, max: usize, kept: usize) {
-    if piece.len() > max || max == kept {
-        piece.sort_unstable_by_key(|(place, _)| *place);
-        piece.drain(..piece.len().saturating_sub(kept));
-    }
 }

@@ -6,7 +6,9 @@
 //! a string. A JSON payload is also written as a string if many parsers would refuse it. This is the case if
 //! it has a number that no float can hold, half a surrogate pair, or deep nesting.
 
-use aklight_common::record::Record;
+use std::collections::BTreeMap;
+
+use aklight_common::record::{ExtrasBuf, Record};
 use serde_json::{Value, json};
 
 use super::ANSWER_BYTES_MAX;
@@ -48,7 +50,7 @@ impl Listing {
         self.left_out += records;
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.bytes.len() >= ANSWER_BYTES_MAX
     }
 
@@ -69,8 +71,86 @@ impl Listing {
     }
 }
 
+/// Selects the records with the smallest keys that fit into a reply, from records that arrive in any order. Its memory
+/// is bounded by the size of a reply, and only the selected records are converted to JSON.
+pub(super) struct Page<K> {
+    records: BTreeMap<K, OwnedRecord>,
+    limit: usize,
+    bytes: usize,
+    /// The smallest key of a record that did not fit. Records with greater keys are not selected, so a page has no gaps.
+    end: Option<K>,
+}
+
+/// The parts of a record that a reply shows.
+struct OwnedRecord {
+    topic: String,
+    time_us: u64,
+    payload: Vec<u8>,
+    extras: ExtrasBuf,
+}
+
+impl OwnedRecord {
+    fn bytes(&self) -> usize {
+        self.topic.len() + self.payload.len() + self.extras.get().size()
+    }
+}
+
+impl<K: Ord> Page<K> {
+    /// Creates a page of at most `limit` records.
+    pub(super) const fn new(limit: usize) -> Self {
+        Self { records: BTreeMap::new(), limit, bytes: 0, end: None }
+    }
+
+    /// Adds a record, and removes those with the greatest keys if there is no room. Keys must be unique.
+    pub(super) fn add(&mut self, key: K, record: &Record<'_>) {
+        if self.end.as_ref().is_some_and(|end| key > *end) {
+            return;
+        }
+        let record = OwnedRecord {
+            topic: record.topic.to_owned(),
+            time_us: record.time_us,
+            payload: record.payload.to_vec(),
+            extras: record.extras.to_buf(),
+        };
+        self.bytes += record.bytes();
+        self.records.insert(key, record);
+        while (self.records.len() > self.limit
+            || (self.bytes > ANSWER_BYTES_MAX && self.records.len() > 1))
+            && let Some((key, record)) = self.records.pop_last()
+        {
+            self.bytes -= record.bytes();
+            self.end = Some(key);
+        }
+    }
+
+    /// Whether no record fits whose key is greater than all earlier keys.
+    pub(super) fn is_full(&self) -> bool {
+        self.end.is_some() || self.records.len() == self.limit
+    }
+
+    /// Returns the first `count` records as JSON, ordered by key. Returns fewer if their JSON does not fit into a reply.
+    /// The first record is returned even if it is too large, because otherwise a client could not page past it.
+    pub(super) fn into_json(self, count: usize) -> Vec<(K, Vec<u8>)> {
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        for (key, OwnedRecord { topic, time_us, payload, extras }) in
+            self.records.into_iter().take(count)
+        {
+            let mut json = Vec::new();
+            let record = Record::new(&topic, b"", &payload);
+            put_record(&mut json, &Record { time_us, extras: extras.get(), ..record });
+            // A comma follows each record.
+            bytes += json.len() + 1;
+            if bytes > ANSWER_BYTES_MAX && !all.is_empty() {
+                break;
+            }
+            all.push((key, json));
+        }
+        all
+    }
+}
+
 /// Writes a record as JSON.
-pub(super) fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
+fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
     out.extend_from_slice(b"{\"topic\":");
     put_json(out, &Value::from(record.topic));
     out.extend_from_slice(format!(",\"time\":{},\"payload\":", record.time_us / 1000).as_bytes());

@@ -1,15 +1,16 @@
 //! Groups the samples of one request by series, and records which samples were refused.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::{fmt, mem};
 
 use aklight_common::metrics::{field, number};
+use aklight_common::record::Record;
 use aklight_common::series::{self, Family, Series};
 use aklight_store::Access;
 use foldhash::fast::RandomState;
 
-use super::too_large;
+use super::{Backfill, too_large};
 use crate::doors::http::problem::Problem;
 
 /// The maximum size of all records of a request. A batch of 8,192 histograms, which is the default of OpenTelemetry's
@@ -36,6 +37,16 @@ const INTERVAL_MS_MAX: u64 = 300_000;
 /// has up to ten requests in flight.
 const DELTAS_KEPT: usize = 12;
 
+/// How many bytes of each partition one request may search for its older samples, besides twice its own size. A sample
+/// that is not found within this limit is stored again. PromQL counts it once.
+const SEARCH_BYTES: usize = 32 << 20;
+
+/// The length of the first period of the log that is searched. Each further period is four times as long.
+const SEARCH_MS_FIRST: u64 = 1_000;
+
+/// The search goes back this much further than the time of the oldest sample, because a sender's clock may be ahead.
+const SEARCH_MARGIN_MS: u64 = 10_000;
+
 /// An answer lists at most `NAMED_MAX` refused metrics per reason. Each name is cut to `NAME_CHARS_MAX` characters.
 const NAMED_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 200;
@@ -54,13 +65,24 @@ pub(super) struct Points {
     samples: Vec<Point>,
     /// Whether the log has no sample of the series.
     pub(super) is_new: bool,
+    /// The newest record of the series.
     last: Option<Stored>,
 }
 
-/// The newest stored sample of a series.
+/// The stored samples of a series that a search of the log has found.
+#[derive(Default)]
+struct Found {
+    /// The value at each time, in Unix milliseconds.
+    values: BTreeMap<u64, Option<f64>>,
+    deltas: BTreeSet<u32>,
+}
+
+/// A record of a series.
 #[derive(Clone, Default)]
 struct Stored {
     ts_ms: u64,
+    received_ms: u64,
+    backfill: Option<Backfill>,
     interval_ms: u64,
     value: Option<f64>,
     /// The ids of the last deltas that were added to the value, the newest last.
@@ -129,7 +151,7 @@ impl Batch {
         self.series.iter().any(Points::has_deltas)
     }
 
-    /// Compares each series with its newest stored sample.
+    /// Compares each series with its stored samples. Removes repeats, and refuses conflicts.
     pub(super) fn compare(&mut self, store: &Access) -> Result<(), Problem> {
         self.join_equal_series();
         if self.series.iter().any(|points| points.bytes() > SERIES_BYTES_MAX) {
@@ -137,16 +159,63 @@ impl Batch {
         }
         let topics: Vec<_> = self.series.iter().map(|points| points.series.topic()).collect();
         let mut stored = vec![None; topics.len()];
-        store.last_written(&topics, &mut |at, record| {
-            stored[at] = Some(Stored::of(record.payload))
-        })?;
+        store.last_written(&topics, &mut |at, record| stored[at] = Some(Stored::of(record)))?;
         for (points, last) in self.series.iter_mut().zip(stored) {
             (points.is_new, points.last) = (last.is_none(), last);
-            points.remove_repeats();
-            points.add_deltas(self.now_ms);
-            points.refuse_conflicts(&mut self.refusals);
+            points.samples.sort_by_key(|point| point.ts_ms);
+        }
+        let mut found = self.search(store)?;
+        for (at, points) in self.series.iter_mut().enumerate() {
+            let found = found.remove(&at).unwrap_or_default();
+            points.add_deltas(&found, self.now_ms, &mut self.refusals);
+            points.refuse_conflicts(&found, &mut self.refusals);
         }
         Ok(())
+    }
+
+    /// Searches the log backwards for the points that may be stored before the newest record of their series. Returns
+    /// the stored samples by the index of their series. Reads nothing if all points are in order.
+    fn search(&self, store: &Access) -> Result<BTreeMap<usize, Found>, Problem> {
+        let (mut indexes, mut missing, mut bytes) = (HashMap::new(), 0, 0);
+        let (mut from_ms, mut end_ms) = (u64::MAX, 0);
+        for (at, points) in self.series.iter().enumerate() {
+            let Some(last) = &points.last else { continue };
+            let count = points.maybe_stored(last).len();
+            if points.maybe_stored(last).iter().all(|point| last.covers(point)) {
+                continue;
+            }
+            indexes.insert(points.series.topic(), at);
+            (missing, bytes) = (missing + count, bytes + points.bytes());
+            let ahead_ms = last.max_ms().saturating_sub(last.received_ms);
+            let oldest_ms = points.samples[0].ts_ms.min(last.received_ms);
+            from_ms =
+                from_ms.min(oldest_ms.saturating_sub(ahead_ms.saturating_add(SEARCH_MARGIN_MS)));
+            end_ms = end_ms.max(last.received_ms + 1);
+        }
+        let mut all = BTreeMap::<_, Found>::new();
+        if indexes.is_empty() {
+            return Ok(all);
+        }
+        let topics: Vec<_> = indexes.keys().copied().collect();
+        let mut spans = store.spans_written(&topics, SEARCH_BYTES + 2 * bytes)?;
+        let (mut length_ms, mut is_whole) = (SEARCH_MS_FIRST, true);
+        while is_whole && missing > 0 && end_ms > from_ms {
+            let start_ms = end_ms.saturating_sub(length_ms).max(from_ms);
+            is_whole = spans.read(&(start_ms * 1000..end_ms * 1000), &mut |_, _, record| {
+                let Some(&at) = indexes.get(record.topic) else { return };
+                let (stored, found) = (Stored::of(record), all.entry(at).or_default());
+                let samples = &self.series[at].samples;
+                let point = samples.binary_search_by_key(&stored.ts_ms, |point| point.ts_ms);
+                let is_new = found.values.insert(stored.ts_ms, stored.value).is_none();
+                found.deltas.extend(stored.deltas);
+                // The total of a delta may have another time than the delta, so deltas never end the search early.
+                if is_new && point.is_ok_and(|nth| samples[nth].delta.is_none()) {
+                    missing = missing.saturating_sub(1);
+                }
+            })?;
+            (end_ms, length_ms) = (start_ms, length_ms.saturating_mul(4));
+        }
+        Ok(all)
     }
 
     /// Moves all samples of a series to its first entry, and removes its other entries.
@@ -175,16 +244,29 @@ impl Batch {
 }
 
 impl Stored {
-    fn of(payload: &[u8]) -> Self {
+    fn of(record: &Record<'_>) -> Self {
+        let payload = record.payload;
         let ms = |name| number(payload, name).unwrap_or_default() as u64;
         let deltas = payload.starts_with(b"{\"deltas\"").then(|| field(payload, "deltas"));
         let deltas = deltas.flatten().unwrap_or_default().trim_matches('"').split_terminator(' ');
         Self {
             ts_ms: ms("ts"),
+            received_ms: record.time_us / 1000,
+            backfill: Backfill::of(payload),
             interval_ms: ms("interval_ms"),
             value: series::value(payload).flatten(),
             deltas: deltas.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect(),
         }
+    }
+
+    /// Returns the greatest time of the series' samples up to this record, in Unix milliseconds.
+    fn max_ms(&self) -> u64 {
+        self.backfill.map_or(self.ts_ms, |fill| fill.max_ms.cast_unsigned())
+    }
+
+    /// Whether this record alone shows that a point, or another one with its time, is stored.
+    fn covers(&self, point: &Point) -> bool {
+        point.delta.map_or(point.ts_ms == self.ts_ms, |id| self.deltas.contains(&id))
     }
 }
 
@@ -193,26 +275,26 @@ impl Points {
         self.samples.iter().any(|point| point.delta.is_some())
     }
 
-    fn remove_repeats(&mut self) {
-        self.samples.sort_by_key(|point| point.ts_ms);
-        let Some(last) = &self.last else { return };
-        let is_last = |point: &Point| {
-            point
-                .delta
-                .map_or(point.ts_ms == last.ts_ms && is_same(point.value, last.value), |id| {
-                    last.deltas.last() == Some(&id)
-                })
-        };
-        if let Some(at) = self.samples.iter().rposition(is_last) {
-            self.samples.drain(..=at);
-        }
-        self.samples.retain(|point| point.delta.is_none_or(|id| !last.deltas.contains(&id)));
+    /// Returns the points that may be stored already, given the newest record of the series. The points must be sorted.
+    fn maybe_stored(&self, last: &Stored) -> &[Point] {
+        let is_old = |point: &Point| point.ts_ms <= last.max_ms() || last.covers(point);
+        &self.samples[..self.samples.iter().rposition(is_old).map_or(0, |at| at + 1)]
     }
 
-    /// Turns deltas into running totals. A delta without a finite value is left out, because it would ruin the total.
-    fn add_deltas(&mut self, now_ms: u64) {
-        self.samples
-            .retain(|point| point.delta.is_none() || point.value.is_some_and(f64::is_finite));
+    /// Turns deltas into running totals, and removes those that were added before. A delta that is not finite is
+    /// refused, because it would ruin the total.
+    fn add_deltas(&mut self, found: &Found, now_ms: u64, refusals: &mut Refusals) {
+        self.samples.retain(|point| {
+            let Some(id) = point.delta else { return true };
+            if point.value.is_some_and(|value| !value.is_finite()) {
+                let name = series::in_words(self.series.topic()).unwrap_or_default();
+                refusals.add("a delta must be a finite number", &name, [point.number]);
+                return false;
+            }
+            let is_added =
+                found.deltas.contains(&id) || self.last.as_ref().is_some_and(|it| it.covers(point));
+            point.value.is_some() && !is_added
+        });
         let (last_ms, total) =
             self.last.as_ref().map_or((0, None), |last| (last.ts_ms, last.value));
         let (mut last_ms, mut total) =
@@ -226,11 +308,12 @@ impl Points {
     }
 
     /// Keeps one sample for each timestamp. A further sample is dropped, and counts as refused if its value differs.
-    fn refuse_conflicts(&mut self, refusals: &mut Refusals) {
+    fn refuse_conflicts(&mut self, found: &Found, refusals: &mut Refusals) {
         let (stored, mut kept) = (self.last.as_ref().map(|last| (last.ts_ms, last.value)), None);
         self.samples.retain(|point| {
-            let Some((_, value)) = stored.into_iter().chain(kept).find(|it| it.0 == point.ts_ms)
-            else {
+            let older = found.values.get(&point.ts_ms).filter(|_| point.delta.is_none());
+            let recent = stored.into_iter().chain(kept).find(|it| it.0 == point.ts_ms);
+            let Some(value) = older.copied().or(recent.map(|it| it.1)) else {
                 kept = Some((point.ts_ms, point.value));
                 return true;
             };
@@ -253,9 +336,15 @@ impl Points {
     /// Each payload has an interval, which tells readers how long to wait for the next sample. The interval grows at
     /// once after a longer gap between samples. It shrinks slowly after a shorter gap, because a sender that shuts down
     /// sends its last sample early.
-    pub(super) fn put_payloads(&self, out: &mut Vec<u8>) -> impl Iterator<Item = Range<usize>> {
+    pub(super) fn put_payloads(
+        &self,
+        now_ms: u64,
+        out: &mut Vec<u8>,
+    ) -> impl Iterator<Item = Range<usize>> {
         let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
         let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
+        let mut backfill = self.last.as_ref().and_then(|last| last.backfill);
+        let mut max_ms = self.last.as_ref().map_or(0, Stored::max_ms);
         self.samples.iter().map(move |point| {
             let interval_ms = last.map_or(INTERVAL_MS_FIRST, |(last_ms, interval_ms)| {
                 point
@@ -274,6 +363,16 @@ impl Points {
                 // `deltas` is inserted as the first field, so that it is not confused with a label of the same name.
                 let field = format!("\"deltas\":\"{}\",", ids.join(" "));
                 out.splice(start + 1..start + 1, field.into_bytes());
+            } else if backfill.is_some() || point.ts_ms < max_ms {
+                let [ts_ms, now_ms] = [point.ts_ms, now_ms].map(u64::cast_signed);
+                let first = Backfill { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
+                let fill = backfill.get_or_insert(first);
+                if point.ts_ms < max_ms {
+                    (fill.from_ms, fill.received_ms) = (fill.from_ms.min(ts_ms), now_ms);
+                }
+                max_ms = max_ms.max(point.ts_ms);
+                fill.max_ms = max_ms.cast_signed();
+                out.splice(start + 1..start + 1, fill.to_field().into_bytes());
             }
             start..out.len()
         })

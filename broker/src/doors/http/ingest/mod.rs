@@ -2,20 +2,20 @@
 //!
 //! A request is decoded into a [`Batch`], which is compared with the newest stored sample of each series:
 //!
-//! - A sender repeats a request whose answer it has not received. If the request contains the newest stored sample of a
-//!   series, the samples up to that one are stored already, and are skipped.
+//! - A sender repeats a request whose answer it has not received. A sample is skipped only if the log has it. For
+//!   samples that are older than the newest one, the log is searched backwards.
 //! - A delta is added to the newest value, because PromQL expects counters that keep growing. Each total is stored with
 //!   the ids of its latest deltas, so that no delta is added twice.
 //! - A series without a stored sample is new, and is refused if a limit is reached.
 //!
 //! These checks use only the log. So they still work after a restart, and when the sender changes to another broker.
 
+mod backfill;
 mod batch;
 pub(super) mod otlp;
 pub(super) mod remote_write;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::record::Record;
@@ -24,16 +24,21 @@ use aklight_store::Access;
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Shared;
 use super::problem::Problem;
 use crate::config::HttpConfig;
+use crate::doors::permits::AccountSemaphore;
+pub(super) use backfill::Backfill;
 use batch::{Batch, Points, Refusals};
 
 /// The maximum number of requests that are decoded or stored at a time. Each may take some hundred megabytes.
 const REQUESTS_MAX: usize = 4;
+
+/// How many of these requests one account may have, so that its expensive requests do not block other senders.
+const ACCOUNT_REQUESTS_MAX: usize = REQUESTS_MAX - 1;
 
 /// How long a request waits while `REQUESTS_MAX` others are running. Senders give up after ten seconds.
 const TURN_WAIT: Duration = Duration::from_secs(3);
@@ -53,7 +58,7 @@ const PART_BYTES: usize = 4 << 20;
 
 /// The limits and locks that all OTLP and remote write requests share.
 pub(super) struct Ingest {
-    turns: Arc<Semaphore>,
+    turns: AccountSemaphore,
     /// The lock that is held while new series are counted and stored. It covers only this broker, so brokers that
     /// create series at the same time can exceed a limit.
     creating: Mutex<()>,
@@ -67,7 +72,7 @@ pub(super) struct Ingest {
 impl Ingest {
     pub(super) fn new(config: &HttpConfig) -> Self {
         Self {
-            turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            turns: AccountSemaphore::new(REQUESTS_MAX, ACCOUNT_REQUESTS_MAX),
             creating: Mutex::default(),
             adding: Mutex::default(),
             series_max: config.series_max,
@@ -109,9 +114,8 @@ async fn store(
     store: Access,
     decode: impl FnOnce(&mut Batch) -> Result<(), Problem> + Send + 'static,
 ) -> Result<Refusals, Problem> {
-    let turn = timeout(TURN_WAIT, shared.ingest.turns.clone().acquire_owned()).await;
-    let busy = || Problem::passing("too many metrics at the moment: try again");
-    let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
+    let turn = timeout(TURN_WAIT, shared.ingest.turns.acquire(store.caller().name())).await;
+    let turn = turn.map_err(|_| Problem::passing("too many metrics at the moment: try again"))?;
     // The task continues if the client leaves, so the permit (`turn`) and the locks are held until the store is done.
     let storing = tokio::spawn(async move {
         let _turn = turn;
@@ -161,11 +165,14 @@ async fn write(store: &Access, all: &[Points]) -> Result<(), Problem> {
         Vec::with_capacity(all.iter().map(Points::bytes).sum::<usize>().min(PART_BYTES));
     while rest.peek().is_some() {
         let (mut part, mut bytes) = (Vec::new(), 0);
+        let now_ms = store.now_us() / 1000;
         payloads.clear();
         while let Some(points) = rest.next_if(|_| bytes < PART_BYTES) {
             let topic = points.series.topic();
             let key = series::source(topic).unwrap_or_default().as_bytes();
-            part.extend(points.put_payloads(&mut payloads).map(|place| (topic, key, place)));
+            part.extend(
+                points.put_payloads(now_ms, &mut payloads).map(|place| (topic, key, place)),
+            );
             bytes += points.bytes();
         }
         let records =

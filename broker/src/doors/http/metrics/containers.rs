@@ -26,6 +26,9 @@ const INTERVALS_MISSED: u64 = 3;
 /// time.
 const UNREAD_US: u64 = 3600 * 1_000_000;
 
+/// The maximum size of all payloads that one request holds in memory. It is enough for 20,000 containers.
+const PAYLOADS_BYTES_MAX: usize = 64 << 20;
+
 /// The topics of the containers' samples.
 pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
 
@@ -55,9 +58,12 @@ pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreEr
     wanted.append(&mut find("info/docker/+")?);
     let mut containers: BTreeMap<Name, Container> = BTreeMap::new();
     let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
+    let mut bytes = 0;
     let mut look = |_, _, record: &Record<'_>| {
         if let Some((name, source)) = container_of(record.topic) {
-            if source == INFO || !is_stale(record, now_us) {
+            let is_wanted = source == INFO || !is_stale(record, now_us);
+            bytes += if is_wanted { record.payload.len() } else { 0 };
+            if is_wanted && bytes <= PAYLOADS_BYTES_MAX {
                 let newest = (record.time_us, record.payload.to_vec());
                 containers.entry(name).or_default().insert(source.to_owned(), newest);
             }
@@ -68,6 +74,12 @@ pub(super) fn text(store: &Access, names: MetricNames) -> Result<String, StoreEr
         }
     };
     store.show(&wanted, &mut look)?;
+    if bytes > PAYLOADS_BYTES_MAX {
+        return Err(StoreError::Unavailable(format!(
+            "the newest records of the containers have over {} MiB: scrape with a key that may read fewer of them",
+            PAYLOADS_BYTES_MAX >> 20
+        )));
+    }
     let mut all = Exposition::default();
     for (name, container) in &containers {
         let samples = container.iter().filter(|(source, _)| *source != INFO);

@@ -22,7 +22,7 @@ use aklight_auth::Permission;
 use aklight_common::Pattern;
 use aklight_store::stats::Stats;
 use aklight_store::{Access, StoreError};
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -34,6 +34,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::Semaphore;
 
 use super::families::readable;
+use super::limited::Lease;
 use super::problem::Problem;
 use super::{Shared, Visitor};
 use crate::config::MetricNames;
@@ -108,6 +109,7 @@ impl Metrics {
 pub(super) async fn answer(
     State(shared): State<Shared>,
     Visitor(store): Visitor,
+    ConnectInfo(lease): ConnectInfo<Lease>,
 ) -> Result<Response, Problem> {
     let metrics = &shared.metrics;
     let rights = store.caller().check("GET /metrics", "read metrics/docker/#", |rights| {
@@ -133,7 +135,8 @@ pub(super) async fn answer(
         Ok::<_, StoreError>(text + &jobs::text(&store)?)
     });
     let others = reading.await.map_err(|_| Problem::passing("this broker is shutting down"))??;
-    Ok((kind, to_text(&own) + &others).into_response())
+    let body = shared.api.unread.track((to_text(&own) + &others).into(), lease.place());
+    Ok((kind, body).into_response())
 }
 
 /// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both

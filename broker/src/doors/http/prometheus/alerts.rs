@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::catalog::{ALERTS, BYTES_MAX, alert_labels};
 use super::fields::{Fields, Rules};
-use super::{of_store, put};
+use super::{Deadline, of_store, put};
 use crate::doors::http::families::{parse, readable};
 
 endpoint!(
@@ -37,7 +37,8 @@ fn newest(store: &Access, pattern: &str) -> Result<Vec<Value>, Error> {
     Ok(payloads)
 }
 
-fn all_rules(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_rules(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    let store = deadline.store;
     let (consumers, alerts) = (newest(store, "consumers/+")?, newest(store, "alerts/#")?);
     let working = consumers.iter().filter(|consumer| consumer["state"] == "working");
     let names = working.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();

@@ -21,6 +21,7 @@ use serde_json::Value;
 use super::{Deadline, of_store};
 use crate::config::MetricNames::{Cadvisor, Otel};
 use crate::doors::http::families::{self, INFO, ROWS, Reading, Row, Seen, container_of, readable};
+use crate::doors::http::ingest::Backfill;
 
 const OWN: &str = "aklight_value";
 pub(super) const ALERTS: &str = "ALERTS";
@@ -67,6 +68,7 @@ pub(super) struct Found {
     /// When the newest record was received.
     pub(super) received_ms: i64,
     pub(super) interval_ms: i64,
+    pub(super) backfill: Option<Backfill>,
 }
 
 /// How a record becomes a sample.
@@ -192,11 +194,7 @@ impl<'a> Catalog<'a> {
     }
 
     fn check(&self) -> Result<(), Error> {
-        if self.bytes > BYTES_MAX {
-            return Err(Error::Failed(
-                "too many series match: name a metric, or more labels".to_owned(),
-            ));
-        }
+        check_size(self.bytes)?;
         self.wanted.deadline.check()
     }
 
@@ -204,7 +202,9 @@ impl<'a> Catalog<'a> {
     fn add(&mut self, description: Description, origin: Origin, record: &Record<'_>) {
         let Description { metric, r#type: kind, unit, mut labels } = description;
         let (newest, received_ms) = (origin.sample(record), (record.time_us / 1000).cast_signed());
+        let backfill = Backfill::of(record.payload);
         let last_ms = newest.map_or(received_ms, |newest| newest.ms.max(received_ms));
+        let last_ms = backfill.map_or(last_ms, |fill| fill.max_ms.max(last_ms));
         if last_ms < self.wanted.from_ms && !matches!(origin, Origin::Alert(_)) {
             return;
         }
@@ -213,11 +213,7 @@ impl<'a> Catalog<'a> {
         if !self.wanted.matchers.iter().all(|matcher| matcher.matches(&labels)) {
             return;
         }
-        self.bytes += unit.len();
-        self.bytes += labels
-            .iter()
-            .map(|(name, value)| LABEL_BYTES + name.len() + value.len())
-            .sum::<usize>();
+        self.bytes += unit.len() + labels_bytes(&labels);
         let usual_ms =
             if record.topic.starts_with("info/") { INFO_INTERVAL_MS } else { INTERVAL_MS };
         self.found.push(Found {
@@ -228,6 +224,7 @@ impl<'a> Catalog<'a> {
             newest,
             origin,
             received_ms,
+            backfill,
             interval_ms: number(record.payload, "interval_ms").unwrap_or(usual_ms).clamp(1.0, 1e9)
                 as i64,
         });
@@ -319,6 +316,21 @@ impl<'a> Catalog<'a> {
             }
         })
     }
+}
+
+/// Returns about how much memory labels take, in bytes.
+pub(super) fn labels_bytes(labels: &Labels) -> usize {
+    labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len()).sum()
+}
+
+/// Fails if the labels of the matching series take more than [`BYTES_MAX`].
+pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
+    if bytes > BYTES_MAX {
+        return Err(Error::Failed(
+            "too many series match: name a metric, or more labels".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the labels of the alert that a payload describes.

@@ -5,10 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_promql::{Error, Labels, NAME};
-use aklight_store::Access;
 use serde_json::json;
 
-use super::catalog::{Catalog, Wanted};
+use super::catalog::{Catalog, Wanted, check_size, labels_bytes};
 use super::fields::{Fields, Named, Search, required};
 use super::{Deadline, put};
 
@@ -33,15 +32,23 @@ endpoint!(
 );
 
 /// Returns the labels of the series that `match[]` and `start` select.
-fn found(store: &Access, fields: &Fields, only_names: bool) -> Result<BTreeSet<Labels>, Error> {
+fn found(
+    deadline: Deadline<'_>,
+    fields: &Fields,
+    only_names: bool,
+) -> Result<BTreeSet<Labels>, Error> {
     let (from_ms, mut selectors) = (fields.time("start")?.unwrap_or_default(), fields.selectors()?);
     let is_one_per_name = only_names && selectors.is_empty();
     selectors.resize_with(selectors.len().max(1), Vec::new);
-    let (mut all, deadline) = (BTreeSet::new(), Deadline::new(store));
+    let (mut all, mut bytes) = (BTreeSet::new(), 0);
     for matchers in &selectors {
         let catalog =
-            Catalog::find(store, Wanted { matchers, from_ms, is_one_per_name, deadline })?;
-        all.extend(catalog.into_iter().map(|it| it.labels));
+            Catalog::find(deadline.store, Wanted { matchers, from_ms, is_one_per_name, deadline })?;
+        for found in catalog {
+            let size = labels_bytes(&found.labels);
+            bytes += if all.insert(found.labels) { size } else { 0 };
+        }
+        check_size(bytes)?;
     }
     Ok(all)
 }
@@ -56,28 +63,28 @@ fn put_sorted<T: Ord + serde::Serialize>(
     Ok(())
 }
 
-fn all_series(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_series(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
     required("match[]", fields.all("match[]").next())?;
-    put_sorted(out, found(store, fields, false)?, fields)
+    put_sorted(out, found(deadline, fields, false)?, fields)
 }
 
-fn all_names(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    put_sorted(out, found(store, fields, false)?.iter().flat_map(Labels::keys), fields)
+fn all_names(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    put_sorted(out, found(deadline, fields, false)?.iter().flat_map(Labels::keys), fields)
 }
 
-fn all_values(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_values(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
     let name = fields.all("name").next().unwrap_or_default();
     put_sorted(
         out,
-        found(store, fields, name == NAME)?.iter().filter_map(|it| it.get(name)),
+        found(deadline, fields, name == NAME)?.iter().filter_map(|it| it.get(name)),
         fields,
     )
 }
 
-fn all_metadata(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_metadata(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
     let catalog = Catalog::find(
-        store,
-        Wanted { matchers: &[], from_ms: 0, is_one_per_name: true, deadline: Deadline::new(store) },
+        deadline.store,
+        Wanted { matchers: &[], from_ms: 0, is_one_per_name: true, deadline },
     )?;
     let (wanted, limit, mut all) = (fields.all("metric").next(), fields.limit()?, BTreeMap::new());
     for found in &catalog {

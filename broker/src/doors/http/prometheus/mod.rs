@@ -44,38 +44,53 @@ pub(super) mod labels;
 pub(super) mod query;
 mod samples;
 
+use std::io::{self, Write};
+
 use aklight_promql::Error;
 use aklight_store::Access;
 use axum::Json;
-use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams};
+use axum::extract::{ConnectInfo, FromRef, FromRequest, FromRequestParts, RawPathParams};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
 use super::api::Api;
+use super::limited::Lease;
 use super::problem::Problem;
 use super::{Shared, Visitor, body};
 use fields::Fields;
 
-/// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only two
+/// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only a few
 /// requests may read the log at a time.
 const SECONDS_MAX: u64 = 30;
 
-/// The time at which a request is given up.
+/// The maximum size of a response in bytes. It is enough for 100,000 series with ten labels each, or for 2.5 million
+/// points.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// The maximum length of an error text in characters. An error may quote labels, which a query can make very long.
+const ERROR_CHARS_MAX: usize = 4096;
+
+/// Ends a request when its time is over, or its client has left.
 #[derive(Clone, Copy)]
 struct Deadline<'a> {
     store: &'a Access,
     at_us: u64,
+    cancelled: &'a CancellationToken,
 }
 
 impl<'a> Deadline<'a> {
-    fn new(store: &'a Access) -> Self {
-        Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000 }
+    fn new(store: &'a Access, cancelled: &'a CancellationToken) -> Self {
+        Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000, cancelled }
     }
 
     fn check(self) -> Result<(), Error> {
+        if self.cancelled.is_cancelled() {
+            return Err(Error::Failed("the client has closed the connection".to_owned()));
+        }
         if self.store.now_us() > self.at_us {
             let text = format!(
                 "the query takes over {SECONDS_MAX} s: select fewer series, or a shorter time"
@@ -115,6 +130,7 @@ struct Failure {
 pub(crate) struct Request {
     api: Api,
     store: Access,
+    lease: Lease,
     fields: Fields,
 }
 
@@ -127,6 +143,9 @@ impl FromRequest<Shared> for Request {
     ) -> Result<Self, Problem> {
         let (mut head, mut content) = request.into_parts();
         let Visitor(store) = Visitor::from_request_parts(&mut head, shared).await?;
+        let lease = ConnectInfo::<Lease>::from_request_parts(&mut head, shared).await;
+        let ConnectInfo(lease) =
+            lease.map_err(|error| Problem::new(error.status(), error.body_text()))?;
         let path = RawPathParams::from_request_parts(&mut head, shared).await;
         let path = path.map_err(|error| Problem::nonsense(error.body_text()))?;
         let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
@@ -134,7 +153,7 @@ impl FromRequest<Shared> for Request {
         let given = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
         let pairs =
             path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(given);
-        Ok(Self { api: Api::from_ref(shared), store, fields: Fields(pairs.collect()) })
+        Ok(Self { api: Api::from_ref(shared), store, lease, fields: Fields(pairs.collect()) })
     }
 }
 
@@ -142,12 +161,18 @@ impl Request {
     /// Replies with a success object whose field `data` is written by the function `data`, or with an error.
     async fn answer(
         self,
-        data: fn(&Access, &Fields, &mut Vec<u8>) -> Result<(), Error>,
+        data: fn(Deadline<'_>, &Fields, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Response {
-        let Self { api, store, fields } = self;
-        let read = api.read(store, move |store| {
+        let Self { api, store, lease, fields } = self;
+        let read = api.read(store, &lease, move |store, cancelled| {
             let mut out = br#"{"status":"success","data":"#.to_vec();
-            data(store, &fields, &mut out).map_err(problem)?;
+            data(Deadline::new(store, cancelled), &fields, &mut out).map_err(problem)?;
+            if is_too_large(&out) {
+                return Err(problem(Error::Failed(format!(
+                    "the response has over {} MiB: select fewer series, or use a longer step",
+                    RESPONSE_BYTES_MAX >> 20
+                ))));
+            }
             out.push(b'}');
             Ok(out)
         });
@@ -166,7 +191,10 @@ impl Request {
 fn problem(error: Error) -> Problem {
     match error {
         Error::Invalid(text) => Problem::nonsense(text),
-        Error::Failed(text) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text),
+        Error::Failed(text) => {
+            let text: String = text.chars().take(ERROR_CHARS_MAX).collect();
+            Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text)
+        }
         Error::Source(error) => match error.downcast::<aklight_store::StoreError>() {
             Ok(error) => (*error).into(),
             Err(error) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
@@ -179,8 +207,27 @@ fn of_store(error: impl Into<aklight_store::StoreError>) -> Error {
     Error::Source(Box::new(error.into()))
 }
 
-/// Appends a value as JSON.
+/// Whether a response has passed the size limit. Writers then stop, and the client gets an error instead.
+const fn is_too_large(out: &[u8]) -> bool {
+    out.len() > RESPONSE_BYTES_MAX
+}
+
+/// Appends a value as JSON. Stops in the middle if the response [is too large](is_too_large).
 fn put(out: &mut Vec<u8>, value: &impl Serialize) {
-    // Writing to memory cannot fail.
-    let _ = serde_json::to_writer(out, value);
+    let _ = serde_json::to_writer(LimitedWriter(out), value);
+}
+
+struct LimitedWriter<'a>(&'a mut Vec<u8>);
+
+impl Write for LimitedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if is_too_large(self.0) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -3,13 +3,12 @@
 use std::io::Write;
 
 use aklight_promql::{Error, Labels, Line, QueryResult, Steps};
-use aklight_store::Access;
 use axum::Json;
 use serde_json::{Value, json};
 
 use super::fields::{Fields, Instant, Range, required};
-use super::put;
 use super::samples::Log;
+use super::{Deadline, is_too_large, put};
 
 /// The Prometheus version that AKLight reports and imitates. Grafana uses it to decide which requests to send.
 const PROMETHEUS: &str = "2.42.0";
@@ -34,9 +33,9 @@ pub(crate) async fn build() -> Json<Value> {
     Json(json!({"status": "success", "data": {"version": PROMETHEUS, "revision": revision}}))
 }
 
-fn at_one_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    let ms = fields.time("time")?.unwrap_or((store.now_us() / 1000).cast_signed());
-    let mut log = Log::new(store);
+fn at_one_time(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+    let ms = fields.time("time")?.unwrap_or((deadline.store.now_us() / 1000).cast_signed());
+    let mut log = Log::new(deadline);
     let only = |line: &Line| line.values[0].unwrap_or(f64::NAN);
     match fields.query()?.at(ms, &mut log)? {
         QueryResult::Scalar(line) => result(out, "scalar", |out| point(out, ms, only(&line))),
@@ -59,10 +58,10 @@ fn at_one_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(),
     Ok(())
 }
 
-fn over_time(store: &Access, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn over_time(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
     let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, fields.time(name)?));
     let steps = Steps::new(start_ms?, end_ms?, required("step", fields.step()?)?)?;
-    let mut log = Log::new(store);
+    let mut log = Log::new(deadline);
     let lines = fields.query()?.over(steps, &mut log)?;
     let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));
     matrix(
@@ -104,6 +103,9 @@ fn matrix<'a>(
 fn list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<u8>, T)) {
     out.push(b'[');
     for (nth, item) in items.into_iter().enumerate() {
+        if is_too_large(out) {
+            break;
+        }
         out.extend((nth > 0).then_some(b','));
         write(out, item);
     }

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use aklight_common::record::Record;
 use aklight_promql::{Error, Need, Sample, Selection, Series, Source, Steps};
-use aklight_store::{Access, Spans};
+use aklight_store::Spans;
 use foldhash::fast::RandomState;
 
 use super::catalog::{Catalog, Found, Origin, SKEW_MS_MAX, Wanted};
@@ -73,8 +73,8 @@ struct Group<'a, 'log> {
 }
 
 impl<'a> Log<'a> {
-    pub(super) fn new(store: &'a Access) -> Self {
-        Self { deadline: Deadline::new(store), room: SAMPLES_MAX, is_thinned: false }
+    pub(super) const fn new(deadline: Deadline<'a>) -> Self {
+        Self { deadline, room: SAMPLES_MAX, is_thinned: false }
     }
 }
 
@@ -183,7 +183,9 @@ impl<'a, 'log> Group<'a, 'log> {
         self.places.retain(|_, places| {
             let newest = |place: &usize| {
                 let found = &self.found[*place];
-                found.newest.filter(|it| it.ms <= at_ms && skew_ms(found) == 0)
+                let is_newest =
+                    |it: &Sample| found.backfill.is_none_or(|fill| fill.max_ms <= it.ms);
+                found.newest.filter(|it| it.ms <= at_ms && skew_ms(found) == 0 && is_newest(it))
             };
             let is_known = places.iter().all(|place| newest(place).is_some());
             places.iter().for_each(|place| self.samples[*place].extend(newest(place)));
@@ -252,7 +254,14 @@ impl<'a, 'log> Group<'a, 'log> {
 
     /// Reads these topics from `from_ms` on, until each has a sample after the last step or has no further record.
     fn read_to_end(&mut self, topics: &[&'a str], from_ms: i64) -> Result<(), Error> {
-        let end_ms = self.selection.steps.last_ms() + DELAY_MS;
+        let last_ms = self.selection.steps.last_ms();
+        // Backfilled samples follow newer ones in the log, so a sample after the last step does not end their search.
+        let backfills =
+            topics.iter().filter_map(|topic| self.found[self.places[topic][0]].backfill);
+        let end_ms = backfills
+            .filter(|fill| fill.from_ms <= last_ms && fill.received_ms >= from_ms)
+            .fold(last_ms, |end_ms, fill| end_ms.max(fill.received_ms))
+            + DELAY_MS;
         let goes_on = |topic: &&str| self.found[self.places[topic][0]].received_ms >= end_ms;
         let mut open: Open<'_> = topics.iter().copied().filter(goes_on).collect();
         self.read_whole(&mut self.spans(topics, BYTES_MAX)?, from_ms..end_ms, &mut open)?;

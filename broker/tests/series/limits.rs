@@ -1,0 +1,121 @@
+//! One client's queries cannot take the broker's memory, or its time from other clients.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use aklight_auth::{SECRET_FILE, Secrets};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::{BrokerProcess, PATIENCE, try_http, wait_for};
+
+/// A broker that requires a login, with the keys of `root` and of an account that may read no existing topic.
+struct Fixture {
+    broker: BrokerProcess,
+    root: String,
+    viewer: String,
+    _folder: TempDir,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+        let secrets = Secrets::read(&folder.path().join(SECRET_FILE)).expect("readable");
+        let root = secrets.expect("a secret").key("root", 0);
+        let head = format!(
+            "POST /auth/keys HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {root}\r\n"
+        );
+        let key = json!({"id": "viewer", "rights": ["read nothing"]}).to_string();
+        let (_, key) = try_http(broker.http, &head, &key).expect("a response");
+        let key: Value = serde_json::from_str(&key).expect("JSON");
+        let viewer = key["key"].as_str().expect("a key").to_owned();
+        Self { broker, root, viewer, _folder: folder }
+    }
+
+    /// Sends an instant query, and does not read the response.
+    fn send(&self, key: &str, query: &str) -> TcpStream {
+        let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
+        let request = format!(
+            "POST /api/v1/query HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer {key}\r\nContent-Length: {}\r\n\r\nquery={query}",
+            query.len() + "query=".len()
+        );
+        let mut socket = TcpStream::connect(self.broker.http).expect("it listens");
+        socket.set_read_timeout(Some(2 * PATIENCE)).expect("set");
+        socket.write_all(request.as_bytes()).expect("sent");
+        socket
+    }
+
+    /// Sends queries that run until their time limit, and waits until the broker works on them.
+    fn start_slow_queries(&self, count: usize) -> Vec<TcpStream> {
+        let query = format!(
+            "label_replace({}, 'b', '', 'a', '{}')",
+            labelled_series(500, &"a".repeat(4000)),
+            "a*".repeat(500)
+        );
+        let before = self.broker.cpu_ticks();
+        let sockets = (0..count).map(|_| self.send(&self.viewer, &query)).collect();
+        wait_for("the queries run", || self.broker.cpu_ticks() > before + 50);
+        sockets
+    }
+}
+
+/// Returns a query for about `count` series with the label `a`. It reads no stored series.
+fn labelled_series(count: usize, value: &str) -> String {
+    let series = format!("last_over_time(count_values('v', vector(time()))[{count}s:1s])");
+    format!("label_replace({series}, 'a', '{value}', '', '')")
+}
+
+/// Returns a query whose response has about `megabytes`. JSON takes six bytes for each character of its labels.
+fn large_query(megabytes: usize) -> String {
+    labelled_series(megabytes * 11, &"\u{1}".repeat(15_000))
+}
+
+fn status(socket: &mut TcpStream) -> String {
+    let mut line = [0; 12];
+    socket.read_exact(&mut line).expect("a response");
+    String::from_utf8_lossy(&line[9..]).into_owned()
+}
+
+#[test]
+fn a_response_beyond_the_size_limit_is_an_error() {
+    let fixture = Fixture::start();
+    let mut socket = fixture.send(&fixture.viewer, &large_query(80));
+    assert_eq!(status(&mut socket), "422");
+    let mut text = String::new();
+    socket.read_to_string(&mut text).expect("a body");
+    assert!(text.contains("the response has over 64 MiB"), "{text}");
+}
+
+#[test]
+fn unread_responses_share_a_memory_limit() {
+    let fixture = Fixture::start();
+    let sockets = [(); 5].map(|()| {
+        let mut socket = fixture.send(&fixture.viewer, &large_query(60));
+        assert_eq!(status(&mut socket), "200");
+        socket
+    });
+    let is_complete = |mut socket: &TcpStream| {
+        let mut body = Vec::new();
+        socket.read_to_end(&mut body).is_ok() && body.ends_with(b"]}}")
+    };
+    assert_eq!([&sockets[0], &sockets[4]].map(is_complete), [false, true]);
+}
+
+#[test]
+fn one_account_cannot_hold_all_permits_for_queries() {
+    let fixture = Fixture::start();
+    let _slow = fixture.start_slow_queries(40);
+    assert_eq!(status(&mut fixture.send(&fixture.root, "1")), "200");
+}
+
+#[test]
+fn a_query_ends_when_its_client_leaves() {
+    let fixture = Fixture::start();
+    drop(fixture.start_slow_queries(2));
+    let mut socket = fixture.send(&fixture.viewer, "1");
+    // The slow queries would end by themselves after 30 seconds.
+    socket.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+    assert_eq!(status(&mut socket), "200");
+}
