@@ -304,6 +304,9 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
     };
     assert_eq!(get(broker.http, "/readyz").0, 200, "there has never been a consumer");
     assert_eq!(status_after("a", "ended"), 503);
+    let starting = r#"PRODUCE|consumers/b|k|{"state":"working","evaluating":false}"#;
+    assert!(Nc::connect(broker.address).ask(starting).starts_with("ACK|"));
+    assert_eq!(get(broker.http, "/readyz").0, 503);
     assert_eq!(status_after("b", "working"), 200);
     broker.set_clock(SystemClock::new().wall_ms() + 60_000);
     let (status, reasons) = get(broker.http, "/readyz");

@@ -228,6 +228,18 @@ fn disks(disks: &Value) -> Vec<Finding> {
     full
 }
 
+/// Whether a consumer has just started, and has not evaluated a record yet. `consumers` holds their newest records.
+pub fn is_consumer_starting(consumers: &Value) -> bool {
+    let now = consumers["now"].as_u64().unwrap_or_default();
+    list(&consumers["records"]).iter().any(|record| {
+        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
+        let status = &record["payload"];
+        age_ms <= CONSUMER_SILENT_MS
+            && status["state"] == "working"
+            && status["evaluating"] == false
+    })
+}
+
 fn consumers(consumers: &Value) -> Vec<Finding> {
     let now = consumers["now"].as_u64().unwrap_or_default();
     let is_recent = |record: &&Value| {
@@ -237,6 +249,7 @@ fn consumers(consumers: &Value) -> Vec<Finding> {
     let working: Vec<_> = records
         .iter()
         .filter(|record| record["payload"]["state"] == "working")
+        .filter(|record| record["payload"]["evaluating"] != false)
         .filter(is_recent)
         .collect();
     if working.is_empty() {
@@ -360,7 +373,7 @@ mod tests {
             wrong(&answers).join("\n")
         };
         type Change = fn(&mut Answers);
-        let cases: [(Change, &str); 13] = [
+        let cases: [(Change, &str); 14] = [
             (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not answer: start it"),
             (|it| it.cluster["groups"][0]["leader"] = Value::Null, "partition 0 has no leader"),
             (
@@ -384,6 +397,10 @@ mod tests {
             (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
             (
                 |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
+                "consumer1 has not evaluated rules since",
+            ),
+            (
+                |it| it.consumers["records"][0]["payload"]["evaluating"] = json!(false),
                 "consumer1 has not evaluated rules since",
             ),
             (

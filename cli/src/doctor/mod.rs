@@ -17,7 +17,7 @@ use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use serde_json::{Value, json};
 
-use self::findings::{Answers, Finding, Level, examine};
+use self::findings::{Answers, Finding, Level, examine, is_consumer_starting};
 use crate::connect::block_on;
 use crate::http::{Http, HttpArgs};
 use crate::login;
@@ -25,6 +25,10 @@ use crate::output::{Format, Output, OutputArgs};
 
 /// How long the command waits for a connection to a port.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+
+/// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
+/// reports its status every four seconds.
+const CONSUMER_START_SECONDS: u32 = 12;
 
 /// The arguments of `aklight doctor`.
 #[derive(Debug, Args)]
@@ -74,6 +78,12 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 async fn ask(http: &mut Http) -> anyhow::Result<Answers> {
     let cluster = http.get("/cluster").await?;
     let me = http.get("/auth/me").await.unwrap_or_default();
+    for _ in 0..CONSUMER_START_SECONDS {
+        if !is_consumer_starting(&http.get("/api/last?match=consumers/%2B").await?) {
+            break;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     let asked_ms = SystemClock::new().wall_ms();
     let mut last = async |pattern: &str| -> anyhow::Result<Value> {
         http.get(&format!("/api/last?match={pattern}")).await

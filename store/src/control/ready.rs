@@ -95,6 +95,8 @@ fn write_obstacles(store: &Store) -> Vec<Obstacle> {
 #[derive(Default, Deserialize)]
 struct ConsumerStatus {
     state: String,
+    /// False until the consumer has evaluated a record after its start. Older releases do not write this field.
+    evaluating: Option<bool>,
 }
 
 /// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
@@ -108,16 +110,16 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
         show(&store.partitions, std::slice::from_ref(&record), &mut |_, _, stored| {
             status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
         })?;
-        let ConsumerStatus { state } = status.unwrap_or_default();
+        let ConsumerStatus { state, evaluating } = status.unwrap_or_default();
         // The broker's own timestamp is used, because a consumer's clock may be wrong.
         let age_us = store.stamp.now_us().saturating_sub(record.time_us);
         let is_recent = age_us <= CONSUMER_TIMEOUT_US;
-        if is_recent && state == "working" {
+        if is_recent && state == "working" && evaluating != Some(false) {
             return Ok(None);
         }
         if problem.is_none() && state != "forgotten" {
             let (topic, seconds) = (&record.topic, age_us / 1_000_000);
-            problem = Some(format!("the last record in {topic} is {seconds} s old"));
+            problem = Some(format!("{topic} has shown no progress for at least {seconds} s"));
         }
         if problem.is_some() && !is_recent {
             break;
