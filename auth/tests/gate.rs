@@ -131,7 +131,7 @@ async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
 async fn only_an_existing_key_has_a_secret() {
     let mut broker = Broker::new();
     broker.add(User, "ada", &["admin"]).await;
-    broker.apply(broker.root().delete(Key, "producer"));
+    broker.apply(Ok(DirectoryChange::Delete { name: "producer".to_owned(), replaces: 0 }));
     for id in ["producer", "nobody", "ada", "anybody", ""] {
         assert!(is_unauthorized(broker.with(&broker.secrets.key(id, 0))), "{id}");
     }
