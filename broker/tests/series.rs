@@ -76,11 +76,11 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     export(broker.http, &first);
     export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
     assert!(
-        broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+")[0].ends_with("|3")
+        broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+")[0].ends_with("|4")
     );
-    let values =
-        [0, 1000, 2000].map(|later| at(broker.http, "orders_total{town='Ipoh'}", ms + later));
-    assert_eq!(values, [[3.0], [7.0], [12.0]]);
+    let values = [ms - 1, ms, ms + 1000, ms + 2000]
+        .map(|ms| at(broker.http, "orders_total{town='Ipoh'}", ms));
+    assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
     // The first request is repeated, this time after a later request. Then twenty deltas are sent at once.
     export(broker.http, &first);
     let http = broker.http;
@@ -94,7 +94,7 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     assert_eq!(at(http, "orders_total", ms + 4000), [32.0]);
     // An older sample that is not a repeat is kept.
     export(broker.http, &orders("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
-    assert_eq!(at(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [4.0]);
+    assert_eq!(at(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [5.0]);
 }
 
 #[test]

@@ -48,9 +48,9 @@ pub struct TestArgs {
     /// long ago (2h)
     #[arg(long, default_value = "0", value_name = "OFFSET|TIME", value_parser = stored::from)]
     from: From,
-    /// The topics to read; the rules choose among them
-    #[arg(long, default_value = "+/docker/#", value_parser = Pattern::new)]
-    pattern: Pattern,
+    /// The topics to read; the rules choose among them [default: +/docker/#, or # if your rules match other topics]
+    #[arg(long, value_parser = Pattern::new)]
+    pattern: Option<Pattern>,
     #[command(flatten)]
     brokers: BrokerListArgs,
     #[command(flatten)]
@@ -75,12 +75,17 @@ pub fn check(args: &CheckRulesArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn test(args: &TestArgs) -> anyhow::Result<ExitCode> {
-    let mut replay = Replay::new(aklight_consumer::load::load_rules(&args.file)?);
+    let rules = aklight_consumer::load::load_rules(&args.file)?;
+    let docker = Pattern::new("+/docker/#")?;
+    let is_usual =
+        rules.list.iter().all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern());
+    let pattern = args.pattern.clone().unwrap_or(if is_usual { docker } else { Pattern::all() });
+    let mut replay = Replay::new(rules);
     let mut output = Output::new(&args.output);
     let (mut records, mut fired, mut resolved) = (0_u64, 0, 0);
     block_on(async {
         let client = args.brokers.connect().await?;
-        let mut stored = Stored::open(client, &args.pattern, args.from, &[]).await?;
+        let mut stored = Stored::open(client, &pattern, args.from, &[]).await?;
         while let Some((at_ms, message)) = stored.next().await? {
             records += 1;
             for rung in replay.play(&message.topic, &message.payload, at_ms) {

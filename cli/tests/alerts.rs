@@ -1,6 +1,14 @@
 //! Tests of the commands for alerts, with a real broker and a real consumer: list, acknowledge,
 //! mute and deliveries, thousands of alerts at once, and rules that are tried on stored records.
 
+#[path = "alerts/crash_loops.rs"]
+mod crash_loops;
+#[path = "alerts/harness.rs"]
+mod harness;
+#[path = "alerts/protocols.rs"]
+mod protocols;
+#[path = "alerts/sources.rs"]
+mod sources;
 mod support;
 
 use std::collections::BTreeMap;

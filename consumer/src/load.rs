@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::rules::{Mistakes, Rules, file};
+use crate::rules::{Mistakes, Rule, Rules, file};
 
 /// The maximum length of a rules file in bytes. A thousand rules with long comments fit into it.
 const BYTES_MAX: u64 = 1 << 20;
@@ -72,6 +72,12 @@ pub fn load_template(path: &Path) -> io::Result<String> {
 pub fn check_rules(file: &Path) -> anyhow::Result<ExitCode> {
     match load_rules(file) {
         Ok(rules) => {
+            // A consumer accepts such rules, so that an upgrade does not stop all other alerts.
+            let errors: Vec<_> = rules.list.iter().filter_map(Rule::pattern_error).collect();
+            if !errors.is_empty() {
+                anstream::eprintln!("{}", errors.join("\n"));
+                return Ok(ExitCode::FAILURE);
+            }
             let count = rules.list.len();
             let file = file.display();
             anstream::println!("{file}: no mistake; {count} rules with the built-in ones");

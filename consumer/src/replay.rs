@@ -66,7 +66,7 @@ impl Replay {
     /// Replays a record that arrived at `at_ms`, and returns the alerts about which people would have been notified.
     /// Records must be replayed in the order of their arrival.
     pub fn play(&mut self, topic: &Topic, payload: &[u8], at_ms: u64) -> Vec<Rung> {
-        let Ok(sample) = Sample::parse(payload) else { return Vec::new() };
+        let Ok(sample) = Sample::from_record(topic, payload) else { return Vec::new() };
         let mut rung = self.pass_time(at_ms);
         let now_ms = self.now_ms;
         let verdicts = match About::of(topic) {

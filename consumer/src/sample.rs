@@ -1,6 +1,12 @@
-//! Parses a payload as a sample. The payload is either a flat JSON object with a numeric field `value`,
-//! or just a number.
+//! Parses a payload as a sample.
+//!
+//! In the topics of AKLight's producers and consumers, a payload is a flat JSON object with a numeric field `value`, or
+//! just a number. Devices and applications send other things, so in any other topic every payload is a sample: a JSON
+//! object with any fields, or a number or a text, which becomes the field `value`.
 
+use std::ops::Range;
+
+use aklight_common::{Topic, series};
 use serde_json::{Map, Value};
 
 /// The field that a rule compares if the rule names no field. Source: MONITORING.md.
@@ -8,6 +14,16 @@ pub const VALUE: &str = "value";
 
 /// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: MONITORING.md.
 pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
+
+/// The prefixes of the topics whose payloads have the format of MONITORING.md.
+const OWN_FORMAT: [&str; 4] = ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
+
+/// The values of a foreign `ts` that are taken as Unix milliseconds: the years 1973 to 5138. Any other value is in
+/// another unit, which would stretch or shrink a rule's durations a thousandfold.
+const UNIX_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
+
+/// The longest interval that a broker estimates for a pushed series. The real interval may be any longer time.
+const ESTIMATED_INTERVAL_MS_MAX: u64 = 300_000;
 
 /// A measured sample.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,7 +38,9 @@ pub struct Sample {
     pub waited: bool,
     /// The time between two samples of the topic.
     pub interval_ms: u64,
-    /// The number that a rule compares.
+    /// Whether the source's interval is unknown, so that a gap between two samples does not mean that any are missing.
+    pub irregular: bool,
+    /// The number in the field `value`, or 0 if there is none.
     pub value: f64,
     /// The unit of the number. It may be empty.
     pub unit: String,
@@ -38,10 +56,38 @@ pub enum SampleError {
     /// The payload has no number called `value`.
     #[error("the payload has no number called \"value\"")]
     NoValue,
+    /// The payload marks the end of a series.
+    #[error("the series has ended")]
+    Stale,
 }
 
 impl Sample {
-    /// Parses a payload.
+    /// Parses the payload of a record from any source.
+    ///
+    /// # Errors
+    /// When the topic is one of AKLight's own and the payload is invalid, or when the payload ends a series.
+    pub fn from_record(topic: &Topic, payload: &[u8]) -> Result<Self, SampleError> {
+        if OWN_FORMAT.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
+            return Self::parse(payload);
+        }
+        let text = || std::str::from_utf8(payload).ok().map(str::trim).into();
+        let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| text()) {
+            Value::Object(fields) => fields,
+            value => Map::from_iter([(VALUE.to_owned(), value)]),
+        };
+        let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
+        let mut sample = Self::from_fields(fields);
+        let is_series = series::parts(topic.as_str()).is_some();
+        if is_series && sample.word(VALUE) == Some("stale") {
+            return Err(SampleError::Stale);
+        }
+        sample.at_ms = sample.at_ms.filter(|ms| UNIX_MS.contains(ms));
+        // A series always states an interval, which may be the limit of the estimate. Other sources may state none.
+        sample.irregular = interval_ms == is_series.then_some(ESTIMATED_INTERVAL_MS_MAX);
+        Ok(sample)
+    }
+
+    /// Parses a payload in AKLight's own format.
     ///
     /// # Errors
     /// The reason why the payload is not a sample.
@@ -53,19 +99,45 @@ impl Sample {
             Ok(other) => return Err(SampleError::NotJson(format!("it is {other}"))),
             Err(error) => return Err(SampleError::NotJson(error.to_string())),
         };
-        let value = fields.get(VALUE).and_then(Value::as_f64).ok_or(SampleError::NoValue)?;
+        fields.get(VALUE).and_then(Value::as_f64).ok_or(SampleError::NoValue)?;
+        Ok(Self::from_fields(fields))
+    }
+
+    fn from_fields(fields: Map<String, Value>) -> Self {
+        let value = fields.get(VALUE).and_then(Value::as_f64).unwrap_or_default();
         let at_ms = fields.get("ts").and_then(Value::as_u64);
         let late = fields.get("late").and_then(Value::as_bool).unwrap_or(false);
         let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
         let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default().to_owned();
-        Ok(Self { at_ms, late, waited: late, interval_ms, value, unit, fields })
+        Self { at_ms, late, waited: late, interval_ms, irregular: false, value, unit, fields }
+    }
+
+    /// Returns a field. If no field has this exact name, each dot selects a nested field or an element of a list.
+    fn get(&self, field: &str) -> Option<&Value> {
+        self.fields.get(field).or_else(|| {
+            let mut path = field.split('.');
+            let first = self.fields.get(path.next()?)?;
+            path.try_fold(first, |value, name| {
+                value.get(name).or_else(|| value.get(name.parse::<usize>().ok()?))
+            })
+        })
+    }
+
+    /// Like [`Self::number`], but also accepts a finite number in quotes, and a boolean as 1 or 0.
+    #[must_use]
+    pub fn coerced_number(&self, field: &str) -> Option<f64> {
+        match self.get(field)? {
+            Value::String(text) => text.trim().parse().ok().filter(|it: &f64| it.is_finite()),
+            Value::Bool(flag) => Some(f64::from(*flag)),
+            value => value.as_f64(),
+        }
     }
 
     /// Returns the number in a field of the payload, if there is one.
     #[must_use]
     pub fn number(&self, field: &str) -> Option<f64> {
-        self.fields.get(field).and_then(Value::as_f64)
+        self.get(field).and_then(Value::as_f64)
     }
 
     /// Returns a copy of the sample in which the field `field` is set to `number`.
@@ -79,7 +151,7 @@ impl Sample {
     /// Returns the text in a field of the payload, if there is one. A boolean is returned as `true` or `false`.
     #[must_use]
     pub fn word(&self, field: &str) -> Option<&str> {
-        match self.fields.get(field)? {
+        match self.get(field)? {
             Value::String(text) => Some(text),
             Value::Bool(true) => Some("true"),
             Value::Bool(false) => Some("false"),
@@ -90,12 +162,11 @@ impl Sample {
     /// Returns the boolean in a field of the payload, which may also be written as 1 or 0.
     #[must_use]
     pub fn flag(&self, field: &str) -> Option<bool> {
-        let value = self.fields.get(field)?;
-        value.as_bool().or(match value.as_f64() {
+        match self.coerced_number(field) {
             Some(1.0) => Some(true),
             Some(0.0) => Some(false),
-            _ => None,
-        })
+            _ => self.word(field)?.parse().ok(),
+        }
     }
 
     /// Returns the numbers of a list in the payload. The result is empty if there is no list of that name.

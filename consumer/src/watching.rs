@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::alerts::actions::Mute;
 use crate::rules::Channel;
 use crate::rules::added::Added;
+use crate::rules::book::warnings::RuleWarning;
 
 /// The maximum number of mutes that a consumer reports. If there are more, those that end last are reported.
 const MUTES_MAX: usize = 100;
@@ -27,6 +28,8 @@ pub struct Watching {
     pub rules: usize,
     /// The names of the rules, at most `NAMES_MAX`.
     pub rule_names: Vec<String>,
+    /// The rules that cannot fire, and why.
+    pub rule_warnings: Vec<RuleWarning>,
     /// The rules that users added on the web page.
     pub added: Vec<Added>,
     /// The channels that are set up.

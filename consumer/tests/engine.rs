@@ -890,7 +890,7 @@ fire = "== 1"
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     stage.payload("metrics/docker/p/web/state", 1, state.as_bytes());
     stage.engine.commit(NOW_MS);
-    let expect = "web on p was killed because its memory was used up; 2 restarts; cpu ▁▅█ 99.0 %, memory ▂▅█ 99.6 %";
+    let expect = "web on p was killed because its memory was used up; 2 restarts; cpu ▁▅█ 99.0 %, memory ▂▅█ 99.6 % (peak)";
     assert!(stage.printed().contains(expect), "{}", stage.printed());
     assert_eq!(stage.records("alerts/")[0]["text"], expect);
     assert_eq!(stage.rung()[0].notice.alert.context.split(';').next(), Some("2 restarts"));

@@ -171,10 +171,10 @@ fn what_fails_every_hour_is_not_told_every_hour() {
         state = after;
         told.extend(change.map(|change| (change.kind, minute)));
     }
-    // An alert that fires again soon is deliberately harder to end. The pause between the two alerts is 58 minutes, so
-    // the second alert ends only after twice that time (116 minutes) has passed without a failure. The last failure is
-    // over at minute 601, so the alert ends at minute 717.
-    let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 717)];
+    // An alert that fires again soon is deliberately harder to end. The pause between the two failures is 59 minutes, so
+    // the second alert ends only after twice that time (118 minutes) has passed without a failure. The last failure is
+    // over at minute 601, so the alert ends at minute 719.
+    let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 719)];
     assert_eq!(told, expect);
 }
 

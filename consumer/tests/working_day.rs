@@ -115,6 +115,9 @@ fn a_working_day_tells_exactly_what_needs_somebody() {
             sample["interval_ms"] = json!(STEP_S * 1000);
             let topic = Topic::new(&format!("metrics/docker/nas/{metric}")).expect("a topic");
             for rung in replay.play(&topic, sample.to_string().as_bytes(), at_ms) {
+                if !rung.loud {
+                    continue;
+                }
                 let kind = if rung.alert.kind == Kind::Resolved { "over" } else { "fired" };
                 let time = format!("{:02}:{:02}", second / HOUR, second / MINUTE % 60);
                 let subject = rung.alert.topic.trim_start_matches("metrics/docker/nas/").to_owned();
@@ -130,12 +133,13 @@ fn a_working_day_tells_exactly_what_needs_somebody() {
             // This container fails every hour. After the second failure, the rule waits longer than an hour before it
             // ends the alert. So the alert stays firing, and no more messages are sent.
             "00:30 fired container-failed crashing/state",
-            "00:31 over container-failed crashing/state",
+            "00:42 over container-failed crashing/state",
             "01:30 fired container-failed crashing/state",
             "14:46 fired container-memory leaky/memory",
             "15:00 fired container-failed leaky/state",
-            "15:00 over container-memory leaky/memory",
-            "15:01 over container-failed leaky/state",
+            "15:12 over container-failed leaky/state",
+            // The end of this alert was inhibited while the container counted as failed.
+            "15:12 over container-memory leaky/memory",
             "15:28 fired disk-full disk/fs/%2Fdata",
             "18:00 over disk-full disk/fs/%2Fdata",
             "19:38 fired container-memory leaky/memory",

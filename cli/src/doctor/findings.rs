@@ -104,6 +104,7 @@ pub fn examine(answers: &Answers, version: &str) -> Vec<Finding> {
     findings.extend(machines(&answers.costs, &answers.infos));
     findings.extend(disks(&answers.disks));
     findings.extend(consumers(&answers.consumers));
+    findings.extend(rule_warnings(&answers.consumers));
     findings.extend(messages(&answers.deliveries, &answers.consumers));
     findings
 }
@@ -284,6 +285,22 @@ fn consumers(consumers: &Value) -> Vec<Finding> {
         })
         .collect();
     told
+}
+
+/// Returns the warnings of the working consumers about rules that cannot fire.
+fn rule_warnings(consumers: &Value) -> Vec<Finding> {
+    let now = consumers["now"].as_u64().unwrap_or_default();
+    let working = list(&consumers["records"]).iter().filter(|record| {
+        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
+        record["payload"]["state"] == "working" && age_ms <= CONSUMER_SILENT_MS
+    });
+    let findings = working.flat_map(|record| {
+        list(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
+            let finding = if warning["error"] == true { Finding::bad } else { Finding::note };
+            finding("rules", format!("{}: {}", level(record, 1), text(&warning["text"])))
+        })
+    });
+    findings.collect()
 }
 
 fn messages(deliveries: &Value, consumers: &Value) -> Vec<Finding> {

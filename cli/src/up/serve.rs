@@ -156,6 +156,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let access = args.access(&[doors.kafka, doors.mqtt].concat());
     services[0].add_args(args.door_flags());
     services[0].add_args(args.security_flags(access.is_some()));
+    services[2].add_args(args.security.public_url.iter().map(|url| format!("--public-url={url}")));
     with_access(&mut services, access.as_ref());
     with_log(&mut services, log);
     let mut supervisor = Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?;

@@ -198,6 +198,8 @@ pub(super) mod tests {
                 sample_ms: 8,
                 heard_ms: 9,
                 interval_ms: 60_000,
+                irregular: true,
+                skipped: 0,
                 missed: 0,
                 value: 0.1 + 0.2,
                 clear_since_ms: 11,

@@ -161,7 +161,7 @@ impl Engine {
                 Some(About::Sample(container, _)) if gone.contains(&container) => true,
                 _ => forgotten.covers(topic.as_str()),
             };
-            if let (false, Ok(sample)) = (is_gone, Sample::parse(payload)) {
+            if let (false, Ok(sample)) = (is_gone, Sample::from_record(topic, payload)) {
                 self.parts.book.hear(topic, sample.interval_ms, now_ms);
                 intervals.insert(topic.clone(), sample.interval_ms);
             }

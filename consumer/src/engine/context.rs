@@ -37,6 +37,9 @@ const DRAWN_FROM: f64 = 10.0;
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
 const EVENT_AGE_MS_MAX: u64 = 600_000;
 
+/// The health status of a container whose health check fails.
+const UNHEALTHY: &str = "unhealthy";
+
 /// The facts that are known about the containers.
 #[derive(Debug, Default)]
 pub struct Context {
@@ -50,10 +53,14 @@ struct Recent {
     event: Option<Event>,
     /// The failure that the last `state` sample reported, if any.
     failed: Option<Event>,
+    /// The last exit, if it was a failure. It explains the failure alert however long ago it was.
+    failed_exit: Option<Event>,
+    /// The output of the health check when the container was last unhealthy.
+    health_output: String,
 }
 
 /// The parts of a container's event that are shown to people.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Event {
     at_ms: u64,
     exit_code: Option<f64>,
@@ -84,6 +91,9 @@ impl Context {
                     oom_killed: sample.flag("oom_killed") == Some(true),
                     ..Event::default()
                 });
+                if sample.word("health") == Some(UNHEALTHY) {
+                    recent.health_output = last_words(sample.word("health_output").unwrap_or(""));
+                }
             }
             return;
         }
@@ -127,6 +137,9 @@ impl Context {
                 *series = last;
             }
         }
+        if kind == "die" {
+            recent.failed_exit = (event.flag("failed") == Some(true)).then(|| known.clone());
+        }
         recent.event = Some(known);
     }
 
@@ -150,7 +163,7 @@ impl Context {
         if alert.kind == Kind::Resolved {
             return;
         }
-        let Known { mut end, further } = self.of(&container, now_ms);
+        let Known { mut end, further } = self.of(&container, alert, now_ms);
         if alert.measure == FAILED
             && let Some(end) = end.take()
         {
@@ -159,12 +172,13 @@ impl Context {
         alert.context = end.into_iter().chain(further).collect::<Vec<_>>().join("; ");
     }
 
-    fn of(&self, container: &Container, now_ms: u64) -> Known {
+    fn of(&self, container: &Container, alert: &Alert, now_ms: u64) -> Known {
         let Some(recent) = self.containers.get(container) else { return Known::default() };
         let fresh = |event: &&Event| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
         // There is no event if the container exited before this consumer began to watch it. In that case, its last
         // `state` sample (`recent.failed`) says how it exited.
         let event = recent.event.as_ref().filter(fresh).or(recent.failed.as_ref());
+        let event = recent.failed_exit.as_ref().filter(|_| alert.measure == FAILED).or(event);
         let (mut end, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
@@ -193,19 +207,14 @@ impl Context {
         if memory.is_empty() {
             memory = recent.memory.iter().copied().collect();
         }
-        let drawn = |name: &str, series: &[f64]| {
-            // Values that stay near zero do not help to explain the alert.
-            series.iter().find(|value| **value >= DRAWN_FROM)?;
-            let last = series.last()?;
-            // The values are percentages of the container's limit, or of one CPU. A percentage of one CPU may exceed
-            // 100.
-            Some(format!("{name} {} {last:.1} %", sparkline(series, 100.0)))
-        };
-        let minute: Vec<_> =
-            [drawn("cpu", &cpu), drawn("memory", &memory)].into_iter().flatten().collect();
+        // The last measurement may have been taken after the exit had freed the memory.
+        let minute = [graph("cpu", &cpu, false), graph("memory", &memory, end.is_some())];
+        let minute: Vec<_> = minute.into_iter().flatten().collect();
         let minute = (!minute.is_empty()).then(|| minute.join(", "));
         let output = output.map(|output| format!("it wrote: {output}"));
-        Known { end, further: restarts.into_iter().chain(output).chain(minute).collect() }
+        let health = (alert.limit == UNHEALTHY && !recent.health_output.is_empty())
+            .then(|| format!("health check: {}", recent.health_output));
+        Known { end, further: [health, restarts, output, minute].into_iter().flatten().collect() }
     }
 
     fn recent(&mut self, container: Container) -> Option<&mut Recent> {
@@ -214,6 +223,14 @@ impl Context {
         }
         Some(self.containers.entry(container).or_default())
     }
+}
+
+/// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
+/// if they stay near zero, because that does not help to explain an alert.
+fn graph(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
+    let peak = series.iter().copied().reduce(f64::max).filter(|peak| *peak >= DRAWN_FROM)?;
+    let (value, remark) = if with_peak { (peak, " (peak)") } else { (*series.last()?, "") };
+    Some(format!("{name} {} {value:.1} %{remark}", sparkline(series, 100.0)))
 }
 
 /// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a
@@ -264,8 +281,7 @@ mod tests {
             "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
         context.event(web(), &sample(die), 9);
         context.event(web(), &sample(r#"{"ts":3,"value":1,"event":"start","restarts":3}"#), 9);
-        let known =
-            "3 restarts; it wrote: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 %";
+        let known = "3 restarts; it wrote: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
         let end = "stopped with exit code 7";
         assert_eq!(told(&context, FAILED, 9), said(end, known));
         assert_eq!(told(&context, "CPU use", 9), said("CPU use", &format!("{end}; {known}")));

@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use aklight_common::client::Message;
-use aklight_common::series;
 use aklight_common::{Offset, PartitionId, Topic};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -40,7 +39,7 @@ use crate::rules::book::Judged;
 use crate::rules::container::machine_of;
 use crate::rules::names::Names;
 use crate::rules::{About, Book, Channel, Quiet, Rule, Verdict};
-use crate::sample::Sample;
+use crate::sample::{Sample, SampleError};
 use crate::watching::{NAMES_MAX, Watching, muted};
 use backlog::Backlog;
 use context::Context;
@@ -204,7 +203,7 @@ impl Engine {
             return;
         }
         let waited = self.backlog.take(*partition, *offset);
-        let mut sample = Sample::parse(payload);
+        let mut sample = Sample::from_record(topic, payload);
         if let Ok(sample) = &mut sample {
             sample.waited |= waited;
         }
@@ -245,9 +244,7 @@ impl Engine {
                 }
                 self.judge(topic, &sample, now_ms);
             }
-            // A time series record may hold NaN or mark the end of the series. It is valid, but no rule checks it.
-            (Err(_), _)
-                if series::value(payload).is_some() && series::parts(topic.as_str()).is_some() => {}
+            (Err(SampleError::Stale), _) => self.parts.book.mark_stale(topic),
             (Err(error), _) if self.expects_samples(topic) => self.report_broken(topic, &error),
             (Err(_), _) => {}
         }
@@ -289,6 +286,7 @@ impl Engine {
             containers,
             rules: self.rules().len(),
             rule_names: self.rules().iter().take(NAMES_MAX).map(|rule| rule.name.clone()).collect(),
+            rule_warnings: self.parts.book.warnings(),
             channels: std::iter::once(Channel::Console).chain(outlets).collect(),
             added: self.parts.memory.rules.clone(),
             mutes: muted(&self.parts.memory.mutes),
@@ -421,7 +419,7 @@ impl Engine {
         topic.as_str().starts_with("metrics/") || self.parts.book.matches(topic)
     }
 
-    fn report_broken(&mut self, topic: &Topic, error: &crate::sample::SampleError) {
+    fn report_broken(&mut self, topic: &Topic, error: &SampleError) {
         if let Some(count) = self.broken.get_mut(topic) {
             *count += 1;
         } else if self.broken.len() < BROKEN_TOPICS_MAX {

@@ -24,8 +24,11 @@ pub struct ChannelArgs {
     /// E-mail.
     #[command(flatten)]
     pub email: EmailArgs,
-    /// The address of the web page, with http:// or https://, for a link in each message
-    #[arg(long, env = "AKLIGHT_PAGE_URL", value_name = "URL")]
+    /// The address of the web UI, with http:// or https://, for a link in each message
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
+    pub public_url: Option<String>,
+    /// The former name of --public-url. It takes precedence, so that an upgrade changes no link
+    #[arg(long, env = "AKLIGHT_PAGE_URL", value_name = "URL", hide = true)]
     pub page_url: Option<String>,
 }
 
@@ -34,10 +37,10 @@ fn list<T>(of: impl IntoIterator<Item = T>, carrier: fn(T) -> Carrier) -> Vec<Ca
 }
 
 impl ChannelArgs {
-    /// Returns the address of AKLight's web page (`--page-url`), if it is set.
+    /// Returns the address of AKLight's web page (`--public-url`), if it is set.
     #[must_use]
     pub fn page(&self) -> Option<String> {
-        given(&self.page_url)
+        given(&self.page_url).or_else(|| given(&self.public_url))
     }
 
     /// Whether any channel has a setting. The settings are not checked.
@@ -83,5 +86,20 @@ impl ChannelArgs {
         let mistakes: Vec<String> =
             carriers.iter().filter_map(|carrier| carrier.as_ref().err().cloned()).collect();
         (carriers.into_iter().flatten().flatten().collect(), mistakes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_former_setting_for_links_still_applies_unless_it_is_empty() {
+        let link = |page_url: &str| {
+            let (public_url, page_url) = (Some("http://new".to_owned()), Some(page_url.to_owned()));
+            ChannelArgs { public_url, page_url, ..ChannelArgs::default() }.page()
+        };
+        assert_eq!(link("http://old").as_deref(), Some("http://old"));
+        assert_eq!(link("").as_deref(), Some("http://new"));
     }
 }

@@ -15,7 +15,7 @@ use super::message::mark;
 use crate::alerts::Alert;
 use crate::alerts::what;
 use crate::rules::{About, Kind, Severity};
-use crate::sample::Sample;
+use crate::sample::{Sample, VALUE};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -64,6 +64,7 @@ impl Console {
             return Ok(());
         }
         let said = String::from_utf8_lossy(payload);
+        let sample = sample.filter(|sample| sample.number(VALUE).is_some());
         if self.output == Output::Json {
             let line = json!({
                 "type": if sample.is_some() { "sample" } else { "record" },

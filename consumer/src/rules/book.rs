@@ -12,7 +12,9 @@
 //! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
 mod brokers;
+mod inhibition;
 mod stopped;
+pub mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -139,11 +141,13 @@ impl Book {
         let sample = counted.as_ref().unwrap_or(sample);
         let mut verdicts = Vec::new();
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
+            state.skipped = state.skipped.saturating_add(1);
             let Some(reading) = Reading::of(rule, sample, now_ms) else { continue };
             let (after, change) = on_sample(rule, state, reading, now_ms);
             *state = after;
             verdicts.extend(change.map(|change| verdict(rule, topic, change)));
         }
+        self.inhibit(&mut verdicts);
         Judged::Changes(verdicts)
     }
 

@@ -189,7 +189,7 @@ impl Measured {
     #[must_use]
     pub fn see<'a>(&self, sample: &'a Sample) -> Option<Seen<'a>> {
         match &self.fire {
-            Test::Number(_) => sample.number(&self.field).map(Seen::Number),
+            Test::Number(_) => sample.coerced_number(&self.field).map(Seen::Number),
             // A boolean may also be sent as 1 or 0.
             Test::Word { word, .. } if matches!(word.as_str(), "true" | "false") => {
                 let flag = sample.flag(&self.field)?;
@@ -226,7 +226,20 @@ impl Growth {
         }
         self.last = Some(value);
         self.steps.retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
-        self.steps.iter().map(|(_, by)| by).sum()
+        self.within(at_ms, window_ms)
+    }
+
+    /// Returns the growth within the `window_ms` before `at_ms`.
+    #[must_use]
+    pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
+        let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
+        recent.fold(0.0, |sum, (_, by)| sum + by)
+    }
+
+    /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::take`] for a series of the type counter,
+    /// which falls only when it starts again at 0.
+    pub fn detect_reset(&mut self, value: f64) {
+        self.last = self.last.map(|last| if value < last { 0.0 } else { last });
     }
 
     /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.

@@ -43,7 +43,7 @@ pub const PREFIX: &str = "aklight.alert.";
 /// How long a container must be free of the problem before the alert of a `state` or `health` label
 /// ends. With this delay, a container that fails repeatedly causes a single alert. The built-in rules
 /// use the same delay.
-const FLAPPING_CLEAR_MS: u64 = 60_000;
+const FLAPPING_CLEAR_MS: u64 = 720_000;
 
 /// The time window in which restarts are counted if a `restarts` label specifies no window. The built-in
 /// rules use the same window.
@@ -292,17 +292,17 @@ mod tests {
             (
                 "state",
                 "failed",
-                "label-state | metrics/docker/p/web/state | failed == 1 for 0 clear != 1 hold 60000 in None | None",
+                "label-state | metrics/docker/p/web/state | failed == 1 for 0 clear != 1 hold 720000 in None | None",
             ),
             (
                 "state",
                 "exited for 1m",
-                "label-state | metrics/docker/p/web/state | state == exited for 60000 clear != exited hold 60000 in None | None",
+                "label-state | metrics/docker/p/web/state | state == exited for 60000 clear != exited hold 720000 in None | None",
             ),
             (
                 "health",
                 "unhealthy for 1m",
-                "label-health | metrics/docker/p/web/state | health == unhealthy for 60000 clear != unhealthy hold 60000 in None | None",
+                "label-health | metrics/docker/p/web/state | health == unhealthy for 60000 clear != unhealthy hold 720000 in None | None",
             ),
             (
                 "restarts",

@@ -14,7 +14,7 @@
 //! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
 //! new state and at most one [`Change`]. If a rule has `clear_for`, an alert ends only when `clear` has held for that
 //! time. If such a rule fires again soon afterwards, the second alert is harder to end: `clear` must hold twice as long
-//! as the pause between the two alerts. So if a problem returns every hour, the second alert keeps firing between the
+//! as it held between the two failures. So if a problem returns every hour, the second alert keeps firing between the
 //! failures, and people are not notified every hour.
 //!
 //! # Which clock is used
@@ -35,6 +35,11 @@
 //! A sample contains the interval at which it is measured (`interval_ms`). No rule reports missing samples before
 //! three intervals have passed, even if the rule specifies a shorter time. If two samples are at most three intervals
 //! apart and both meet a condition, the condition counts as true for the whole time between them.
+//!
+//! A source that states no interval is *irregular*: it may report rarely, or only when its value changes. Its value
+//! holds until its next sample, however long that takes. So time alone can complete `for` and `clear_for` of a state
+//! (`==`, `!=`), and moves the window of `increase`. A threshold still needs a second sample, so that one outlier of a
+//! rare sensor does not fire a rule with `for`.
 //!
 //! Invariant: a rule fires only when the value has been beyond the limit in all samples for at least `for`.
 
@@ -119,6 +124,10 @@ pub struct Reading<'a> {
     pub waited: bool,
     /// The time between two samples of the topic, as the sample itself says.
     pub interval_ms: u64,
+    /// Whether the source's interval is unknown.
+    pub irregular: bool,
+    /// Whether the sample belongs to a series that falls only when it starts again at 0.
+    pub is_counter: bool,
     /// The sample's value, as it appears in messages to people.
     pub value: f64,
     /// The value that the rule compares, or `None` for a rule that fires when samples are missing.
@@ -140,8 +149,9 @@ impl<'a> Reading<'a> {
                 word @ Seen::Word(_) => (sample.value, Some(word)),
             },
         };
-        let Sample { late, waited, interval_ms, .. } = *sample;
-        Some(Self { at_ms, late, waited, interval_ms, value, seen })
+        let Sample { late, waited, interval_ms, irregular, .. } = *sample;
+        let is_counter = matches!(sample.word("type"), Some("counter" | "histogram"));
+        Some(Self { at_ms, late, waited, interval_ms, irregular, is_counter, value, seen })
     }
 }
 
@@ -154,9 +164,10 @@ pub fn on_sample(
     reading: Reading<'_>,
     now_ms: u64,
 ) -> (TopicState, Option<Change>) {
-    let Reading { at_ms, late, waited, interval_ms, value, seen } = reading;
+    let Reading { at_ms, late, waited, interval_ms, irregular, is_counter, value, seen } = reading;
     let elapsed_ms = now_ms.saturating_sub(before.heard_ms);
-    let mut after = TopicState { heard_ms: now_ms, interval_ms, missed: 0, ..before.clone() };
+    let mut after = TopicState { heard_ms: now_ms, interval_ms, irregular, ..before.clone() };
+    (after.missed, after.skipped) = (0, 0);
     // `told_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`waited`), it is the time of the measurement instead of the current time.
     let told_ms = if waited { at_ms.min(now_ms) } else { now_ms };
@@ -171,9 +182,14 @@ pub fn on_sample(
             after.value = value;
             if let (Some(window), Seen::Number(number)) = (measured.window, seen) {
                 after.value = match window {
-                    Window::Increase(window_ms) => after.growth.take(at_ms, number, window_ms),
+                    Window::Increase(window_ms) => {
+                        if is_counter {
+                            after.growth.detect_reset(number);
+                        }
+                        after.growth.take(at_ms, number, window_ms)
+                    }
                     Window::Average(window_ms) => {
-                        if gap_ms > after.unbroken_ms(window_ms) {
+                        if after.is_interrupted(gap_ms, window_ms) {
                             after.mean = Mean::default();
                         }
                         let Some(mean) = after.mean.take(at_ms, number, window_ms) else {
@@ -246,6 +262,9 @@ pub fn on_tick(
     now_ms: u64,
     watching_since_ms: u64,
 ) -> (TopicState, Option<Change>) {
+    if let Some(changed) = hold_last_value(rule, before, now_ms, watching_since_ms) {
+        return changed;
+    }
     let silent_ms = now_ms.saturating_sub(before.heard_ms);
     let quiet = || (before.clone(), None);
     let (kind, audience, since_ms) = match (&rule.condition, before.phase) {
@@ -267,6 +286,7 @@ pub fn on_tick(
             // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
             // is sent.
             let known = matches!(condition, Condition::Absent { .. })
+                || before.irregular
                 || silent_ms <= before.silence_ms(KNOWN_MS_MAX);
             let due = rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(said_ms) >= repeat);
             let audience = match (known, due) {
@@ -306,6 +326,51 @@ pub fn on_tick(
     (after, Some(change))
 }
 
+/// Evaluates a rule for an irregular source between its samples. Returns `None` if nothing changes.
+fn hold_last_value(
+    rule: &Rule,
+    before: &TopicState,
+    now_ms: u64,
+    watching_since_ms: u64,
+) -> Option<(TopicState, Option<Change>)> {
+    let Condition::Measured(measured) = &rule.condition else { return None };
+    let is_idle = before.phase == Phase::Ok && !before.told;
+    if !before.irregular || is_idle {
+        return None;
+    }
+    // The value may have changed while the consumer could not receive samples, so that time does not count.
+    let held_ms = now_ms.saturating_sub(before.heard_ms.max(watching_since_ms));
+    let at_ms = before.sample_ms.saturating_add(held_ms);
+    let run = Run { at_ms, now_ms, told_ms: now_ms, measured, gap_ms: 0 };
+    let mut after = before.clone();
+    let kind = match measured.window {
+        _ if before.phase == Phase::Ok => None,
+        Some(Window::Increase(window_ms)) => {
+            after.value = before.growth.within(at_ms, window_ms);
+            let seen = Seen::Number(after.value);
+            run.step(&mut after, measured.fire.holds(seen), measured.clear.holds(seen))
+        }
+        None if measured.fire.is_equality() => {
+            let clears = before.clear_since_ms > 0;
+            run.step(&mut after, !before.is_firing(), clears)
+        }
+        _ => None,
+    };
+    after.reminder_owed &= after.is_firing();
+    let since_ms = after.since_ms(before.heard_ms).or(before.since_ms(before.heard_ms));
+    let change = hear(before, &mut after, kind, false).map(|(kind, audience)| Change {
+        kind,
+        audience,
+        value: after.value,
+        since_ms,
+        at_ms: now_ms,
+        late: false,
+        reason: None,
+    });
+    // The start of `clear_for` is a change of the state even though nobody is notified.
+    (change.is_some() || after.clear_since_ms != before.clear_since_ms).then_some((after, change))
+}
+
 /// The inputs for one step of the state machine: the rule's condition, and the times of the sample being checked.
 struct Run<'a> {
     at_ms: u64,
@@ -331,7 +396,7 @@ impl Run<'_> {
             Phase::Ok if fires && for_ms == 0 => (firing(self.at_ms), Some(Kind::Fired)),
             Phase::Ok if fires => (Phase::Pending { since_ms: self.at_ms }, Some(Kind::Pending)),
             Phase::Pending { .. } if !fires => (Phase::Ok, Some(Kind::Lapsed)),
-            Phase::Pending { .. } if self.gap_ms > state.unbroken_ms(for_ms) => {
+            Phase::Pending { .. } if state.is_interrupted(self.gap_ms, for_ms) => {
                 (Phase::Pending { since_ms: self.at_ms }, None)
             }
             Phase::Pending { since_ms } if self.at_ms.saturating_sub(since_ms) >= for_ms => {
@@ -347,7 +412,7 @@ impl Run<'_> {
         match kind {
             Some(Kind::Fired) if state.ended_ms > 0 => state.relapse_ms = 2 * well_ms,
             Some(Kind::Resolved) if clear_for_ms > 0 => {
-                (state.ended_ms, state.relapse_ms) = (self.at_ms, 0);
+                (state.ended_ms, state.relapse_ms) = (state.clear_since_ms, 0);
             }
             _ => {}
         }
@@ -361,7 +426,7 @@ impl Run<'_> {
     /// Notes that this sample meets the condition that ends the alert. Returns whether the samples have met this
     /// condition for long enough.
     fn is_clear_for_long(&self, state: &mut TopicState, clear_for_ms: u64) -> bool {
-        if state.clear_since_ms == 0 || self.gap_ms > state.unbroken_ms(clear_for_ms) {
+        if state.clear_since_ms == 0 || state.is_interrupted(self.gap_ms, clear_for_ms) {
             state.clear_since_ms = self.at_ms;
         }
         self.at_ms.saturating_sub(state.clear_since_ms) >= clear_for_ms

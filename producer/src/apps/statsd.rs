@@ -11,6 +11,9 @@
 //! Each series has the label `job="statsd"`, and its label `instance` is the producer's name. Series that have changed
 //! are sent once a second (a flush), and all series every 15 seconds. Lines that cannot be used are counted in
 //! `statsd_refused_lines_total`.
+//!
+//! A new series other than a gauge begins with a sample of 0, dated at the previous flush. Without it, rules and
+//! `increase` would miss the first lines of a counter.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::BuildHasher;
@@ -42,6 +45,9 @@ const BOUNDS: [&str; 12] =
 /// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
 const MEMBERS_MAX: usize = 100_000;
 
+/// Series with their values. `None` marks the end of a series.
+type Samples = Vec<(Series, Option<f64>)>;
+
 struct Table {
     producer: String,
     cells: BTreeMap<String, Cell>,
@@ -55,6 +61,8 @@ struct Cell {
     series: Series,
     value: f64,
     is_set: bool,
+    /// Whether the series is a total whose initial 0 has not been sent yet.
+    needs_zero: bool,
     /// The number of flushes since a StatsD line last updated this series.
     idle: u32,
 }
@@ -70,22 +78,30 @@ pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
     };
     info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
-    let (flushed, mut to_send) = mpsc::channel::<(u64, Vec<(Series, Option<f64>)>)>(1);
+    let (flushed, mut to_send) = mpsc::channel::<[(u64, Samples); 2]>(1);
     let clock = outlet.clock.clone();
     tokio::spawn(async move {
-        while let Some((ts_ms, samples)) = to_send.recv().await {
-            let samples: Vec<_> = samples.iter().map(|(series, value)| (series, *value)).collect();
-            outlet.send(&samples, ts_ms, FLUSH * FLUSHES_FOR_ALL).await;
+        while let Some(batches) = to_send.recv().await {
+            for (ts_ms, samples) in batches {
+                let samples: Vec<_> =
+                    samples.iter().map(|(series, value)| (series, *value)).collect();
+                outlet.send(&samples, ts_ms, FLUSH * FLUSHES_FOR_ALL).await;
+            }
         }
     });
     let (mut table, mut packet, mut ticks) =
         (Table::new(producer), vec![0; 1 << 16], interval(FLUSH));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut flushed_ms = clock.wall_ms();
     loop {
         tokio::select! {
             received = socket.recv(&mut packet) => table.take(&packet[..received.unwrap_or_default()]),
             _ = ticks.tick() => if let Ok(place) = flushed.try_reserve() {
-                place.send((clock.wall_ms(), table.flush()));
+                // The previous flush may have ended the same series, so the 0 is dated just after it.
+                let now_ms = clock.wall_ms();
+                let zero_ms = (flushed_ms + 1).min(now_ms.saturating_sub(1));
+                place.send([(zero_ms, table.take_zeros()), (now_ms, table.flush())]);
+                flushed_ms = now_ms;
             },
         }
     }
@@ -214,13 +230,22 @@ impl Table {
             return None;
         }
         let cell = self.cells.entry(series.topic().to_owned());
-        let cell = cell.or_insert(Cell { series, value: 0.0, is_set: false, idle: 0 });
+        let needs_zero = kind != Kind::Gauge;
+        let cell = cell.or_insert(Cell { series, value: 0.0, is_set: false, needs_zero, idle: 0 });
         cell.idle = 0;
         Some(cell)
     }
 
+    /// Returns the initial samples of the totals that were created since the last call.
+    fn take_zeros(&mut self) -> Samples {
+        let zero = |cell: &mut Cell| {
+            std::mem::take(&mut cell.needs_zero).then(|| (cell.series.clone(), Some(0.0)))
+        };
+        self.cells.values_mut().filter_map(zero).collect()
+    }
+
     /// Returns the samples to send now: the series that have changed or ended, or all series at every 15th call.
-    fn flush(&mut self) -> Vec<(Series, Option<f64>)> {
+    fn flush(&mut self) -> Samples {
         self.flushes = self.flushes.wrapping_add(1);
         let (is_for_all, mut samples) = (self.flushes.is_multiple_of(FLUSHES_FOR_ALL), Vec::new());
         self.members.clear();

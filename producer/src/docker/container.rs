@@ -7,7 +7,7 @@
 use aklight_common::metrics::Metric;
 use tracing::debug;
 
-use super::details::{Details, KILLED};
+use super::details::{Details, EXIT_CODE_UNKNOWN, KILLED};
 use super::events::{Action, Happening, LastMinute, Told};
 use super::group::{ContainerFiles, Hierarchies};
 use super::reading::{Gauges, Reading};
@@ -233,7 +233,11 @@ impl Container {
     /// Reports a start or an end of the container for which the container engine sent no event. Such a
     /// change is detected by comparing the container's current state with `before`.
     pub(super) fn catch_up(&mut self, before: &Details, now: Moment, out: &mut Lines) {
+        let has_exited = before.finished_ms != self.details.finished_ms;
         match (before.is_running(), self.details.is_running()) {
+            (_, true) if has_exited && self.details.was_restarted() => {
+                self.report_missed_exit(now, out);
+            }
             (true, false) => {
                 self.requests.miss();
                 self.tell_end(None, now.wall_ms, out);
@@ -242,6 +246,31 @@ impl Container {
                 self.tell(&Happening { action: Action::Start, ts_ms: now.wall_ms }, now, out);
             }
             _ => return,
+        }
+        self.caught_up = Some(now);
+    }
+
+    /// Reports the last exit of the container, which happened while the producer was stopped or had no connection to
+    /// the container engine. If the engine has restarted the container, also reports that restart.
+    pub(super) fn report_missed_exit(&mut self, now: Moment, out: &mut Lines) {
+        let details = &self.details;
+        let end = match details.previous_exit {
+            _ if !details.is_running() => details.clone(),
+            // A user has started the container since, and so knows of the exit.
+            _ if !details.was_restarted() => return,
+            Some((code, oom_killed)) => details.ended(code, oom_killed, Some(false)),
+            // The container engine restarts only containers that nobody has stopped.
+            None => details.ended(EXIT_CODE_UNKNOWN, false, Some(false)),
+        };
+        let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
+        out.keep(&self.topics.events(), &Told::Die.record(finished_ms, &end, &self.last));
+        // The sample has the current time, because readers take an old timestamp for a wrong clock.
+        self.state_ms = now.wall_ms.max(self.state_ms + 1);
+        out.keep(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
+        if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
+            out.keep(&self.topics.events(), &Told::Restart.record(started_ms, details, &self.last));
+            self.restarts_told = details.restarts;
+            (self.requests, self.oom_seen) = (Requests::default(), false);
         }
         self.caught_up = Some(now);
     }

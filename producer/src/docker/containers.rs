@@ -256,6 +256,7 @@ impl Containers {
                 return;
             }
         }
+        let has_missed_exit = cause.is_none() && self.roster.has_missed_exit(&details);
         let mut before = topics.clone();
         if let Some(kept) = self.roster.take(&id) {
             before = Topics::new(&self.producer, &kept.name, &id);
@@ -268,6 +269,8 @@ impl Containers {
         }
         if let Some(happening) = cause {
             container.tell(&happening, now, out);
+        } else if has_missed_exit {
+            container.report_missed_exit(now, out);
         }
         container.open(&self.hierarchies, now, &mut self.buffer);
         container.tell_info(now, true, out);

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use aklight_common::text::shorten;
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use super::shapes::{HostConfig, Inspected};
+use super::output::last_lines;
+use super::shapes::{Health, HostConfig, Inspected};
 use crate::sample::Sample;
 
 /// If a signal ends a program, the exit code is this number plus the signal's number.
@@ -14,6 +16,14 @@ pub const BY_SIGNAL: i64 = 128;
 
 /// The exit code of a program that was ended by SIGKILL.
 pub const KILLED: i64 = BY_SIGNAL + 9;
+
+/// Stands for an exit code that the container engine no longer knows. Podman uses the same value. It is left out of
+/// records.
+pub const EXIT_CODE_UNKNOWN: i64 = -1;
+
+/// The maximum number of characters of a health check's output. It is repeated in every `state` sample of an unhealthy
+/// container.
+const HEALTH_OUTPUT_CHARS_MAX: usize = 200;
 
 /// The exit codes of normal ends: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
 const NORMAL_ENDS: [i64; 3] = [0, 130, 143];
@@ -59,6 +69,11 @@ pub struct Details {
     /// The health status: `healthy`, `unhealthy` or `starting`; `none` if the container has no health check or does not
     /// run.
     pub health: String,
+    /// The output of the last health check if the container is unhealthy, and otherwise empty.
+    pub health_output: String,
+    /// For a container that was restarted automatically: the exit code of its previous run, and whether that run was
+    /// killed for lack of memory. `None` unless this was read from the container engine's past events.
+    pub previous_exit: Option<(i64, bool)>,
     /// The exit code with which the container last ended.
     pub exit_code: i64,
     /// Whether the container was killed for lack of memory.
@@ -107,7 +122,9 @@ impl Details {
         };
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
         let checked = state.health.filter(|_| state.status == RUNNING);
-        let health = checked.map(|health| health.status).unwrap_or_default();
+        let Health { status: health, log } = checked.unwrap_or_default();
+        let failed_check = log.last().filter(|_| health == "unhealthy");
+        let output = failed_check.map(|it| last_lines(it.output.as_bytes())).unwrap_or_default();
         let is_stopping = state.status == STOPPING;
         Self {
             name: name.trim_start_matches('/').to_owned(),
@@ -122,6 +139,8 @@ impl Details {
             stop_signal: signal_number(&config.stop_signal),
             state: if is_stopping { RUNNING.to_owned() } else { state.status },
             health: if health.is_empty() { "none".to_owned() } else { health },
+            health_output: shorten(&output, HEALTH_OUTPUT_CHARS_MAX, |_| 1).into_owned(),
+            previous_exit: None,
             exit_code: state.exit_code,
             oom_killed: state.oom_killed,
             restarts: restart_count,
@@ -138,6 +157,24 @@ impl Details {
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.state == RUNNING
+    }
+
+    /// Whether the container runs because the container engine restarted it. A start by a user resets `restarts`.
+    #[must_use]
+    pub fn was_restarted(&self) -> bool {
+        self.is_running() && self.restarts > 0
+    }
+
+    /// Returns the exit code, unless it is unknown.
+    #[must_use]
+    pub fn known_exit_code(&self) -> Option<i64> {
+        Some(self.exit_code).filter(|code| *code != EXIT_CODE_UNKNOWN)
+    }
+
+    /// Returns the output of the failed health check, if the container is unhealthy and the check printed anything.
+    #[must_use]
+    pub fn failed_check(&self) -> Option<&str> {
+        Some(self.health_output.as_str()).filter(|it| !it.is_empty() && self.is_running())
     }
 
     /// If this container was configured to join another container's network, returns the id of that other
@@ -182,7 +219,8 @@ impl Details {
         Sample::new(wall_ms, self.is_running(), "state")
             .with("state", self.state.as_str())
             .with("health", self.health.as_str())
-            .with("exit_code", self.exit_code)
+            .with_some("health_output", self.failed_check())
+            .with_some("exit_code", self.known_exit_code())
             .with("oom_killed", self.oom_killed)
             .with("failed", self.is_failed())
     }

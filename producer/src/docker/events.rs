@@ -129,7 +129,7 @@ impl Told<'_> {
             Self::Die => {
                 let output = container.last_output.as_str();
                 let end = event
-                    .with("exit_code", container.exit_code)
+                    .with_some("exit_code", container.known_exit_code())
                     .with("oom_killed", container.oom_killed)
                     .with("failed", container.is_failed())
                     .with_some("last_output", Some(output).filter(|output| !output.is_empty()));
@@ -138,7 +138,10 @@ impl Told<'_> {
             Self::Oom | Self::Restart => last.add_to(event, ts_ms),
             Self::Health(health) => {
                 let event = event.with("health", health);
-                if health == "unhealthy" { last.add_to(event, ts_ms) } else { event }
+                if health != "unhealthy" {
+                    return event;
+                }
+                last.add_to(event.with_some("health_output", container.failed_check()), ts_ms)
             }
             Self::Start | Self::Stop | Self::Destroy => event,
         }

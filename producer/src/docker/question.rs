@@ -2,14 +2,14 @@
 //!
 //! If a container ended abnormally before the producer began to watch it, the engine's past events show whether someone
 //! had asked the container to stop. Docker remembers the last 256 events in total, for all containers together, and
-//! forgets them when it restarts.
+//! forgets them when it restarts. Those events also hold the previous exit code of a container that was restarted.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::details::Details;
+use super::details::{Details, KILLED};
 use super::engine::{Engine, EngineError};
 use super::events::{Action, FILTERS, Happening};
 use super::requests::Requests;
@@ -25,6 +25,10 @@ pub const PAST_EVENTS_MAX: usize = 1024;
 /// A query for a container's past events also covers this many milliseconds after the container ended. This margin is
 /// needed because Docker reports the `stop` event slightly after the container has ended.
 const STOP_AFTER_END_MS: u64 = 1_000;
+
+/// The events about the previous exit of a restarted container are searched from this many milliseconds before that
+/// exit. The `oom` event comes shortly before it.
+const OOM_BEFORE_END_MS: u64 = 10_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -94,6 +98,9 @@ async fn describe(
     // container engine.
     let end = cause.filter(|cause| matches!(cause.action, Action::Die(_)));
     if let Some(details) = &mut details {
+        if !with_output {
+            details.health_output.clear();
+        }
         match end {
             // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
             // event, because `details` may already describe the restarted container.
@@ -104,26 +111,57 @@ async fn describe(
                 details.last_output = engine.last_output(id, started_ms, end.ts_ms).await;
             }
             None if details.ended_badly() => {
-                let past = past(engine, details).await?;
+                let until_ms = details.finished_ms.map(|ms| ms.saturating_add(STOP_AFTER_END_MS));
+                let past =
+                    past(engine, id, details.started_ms.unwrap_or_default(), until_ms).await?;
                 details.on_purpose = Requests::explain_last(&past, details.stop_signal);
             }
             _ => {}
+        }
+        // Without an event, the container may have exited while nobody watched it.
+        if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
+            if details.was_restarted() {
+                let since_ms = finished_ms.saturating_sub(OOM_BEFORE_END_MS);
+                let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
+                details.previous_exit = last_exit(&past(engine, id, since_ms, until_ms).await?);
+            }
+            let has_failed =
+                details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
+            if with_output && has_failed {
+                let started_ms = details.started_ms.filter(|started| *started < finished_ms);
+                details.last_output = engine.last_output(id, started_ms, finished_ms).await;
+            }
         }
     }
     Ok(Tale::Details(details))
 }
 
-/// Returns the events of a container from its last start to its end, as far as the container engine remembers them.
-async fn past(engine: &Engine, details: &Details) -> Result<Vec<Happening>, EngineError> {
-    let since = details.started_ms.unwrap_or_default().saturating_mul(NANOS_PER_MS);
-    let until = details
-        .finished_ms
-        .map(|ms| ms.saturating_add(STOP_AFTER_END_MS).saturating_mul(NANOS_PER_MS));
+/// Returns the code of the last exit among a container's events, and whether it was a kill for lack of memory.
+fn last_exit(past: &[Happening]) -> Option<(i64, bool)> {
+    let mut runs = past.rsplit(|it| it.action == Action::Start);
+    runs.find_map(|run| {
+        let code = run.iter().find_map(|it| match it.action {
+            Action::Die(code) => code,
+            _ => None,
+        })?;
+        Some((code, code == KILLED && run.iter().any(|it| it.action == Action::Oom)))
+    })
+}
+
+/// Returns the events of a container between two Unix times, as far as the container engine remembers them.
+async fn past(
+    engine: &Engine,
+    id: &str,
+    since_ms: u64,
+    until_ms: Option<u64>,
+) -> Result<Vec<Happening>, EngineError> {
+    let since = since_ms.saturating_mul(NANOS_PER_MS);
+    let until = until_ms.map(|ms| ms.saturating_mul(NANOS_PER_MS));
     let mut events = engine.events(FILTERS, Some(since), until).await?;
     let mut past = Vec::new();
     for _ in 0..PAST_EVENTS_MAX {
         let Ok(Ok(event)) = timeout(QUIET, events.next()).await else { break };
-        if event.actor.id == details.id {
+        if event.actor.id == id {
             past.push(Happening::new(&event));
         }
     }

@@ -3,7 +3,7 @@
 //! Containers may be removed or renamed while no producer runs. Without this file, the next producer process could not
 //! report them as gone, and their alerts would never be resolved. The next process compares the file with the container
 //! engine's first list of containers. The file also stores whether a container's end was requested, because the engine
-//! forgets this.
+//! forgets this, and when the container last exited, so that the next process can report an exit that it missed.
 //!
 //! The file is a JSON object with container ids as keys. It is in the spool folder, which also holds the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the folder is not writable,
@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
@@ -28,12 +29,16 @@ pub struct Kept {
     pub name: String,
     started_ms: Option<u64>,
     on_purpose: Option<bool>,
+    /// When the container last exited, in Unix milliseconds, or 0 if it never did. `None` in files of earlier versions.
+    #[serde(default)]
+    finished_ms: Option<u64>,
 }
 
 impl Kept {
     fn new(details: &Details) -> Self {
         let Details { name, started_ms, on_purpose, .. } = details;
-        Self { name: name.clone(), started_ms: *started_ms, on_purpose: *on_purpose }
+        let finished_ms = Some(details.finished_ms.unwrap_or(0));
+        Self { name: name.clone(), started_ms: *started_ms, on_purpose: *on_purpose, finished_ms }
     }
 
     /// Copies the stored flag `on_purpose` into `details`. The flag says whether the container was stopped on request.
@@ -56,6 +61,8 @@ pub struct Roster {
     /// the current process has found it again or has noticed that it is gone.
     before: Containers,
     written: Containers,
+    /// When the earlier process last wrote the file, in Unix milliseconds; `None` if there was no valid file.
+    saved_ms: Option<u128>,
 }
 
 impl Roster {
@@ -64,8 +71,24 @@ impl Roster {
     pub fn open(folder: &Path) -> Self {
         let path = folder.join(FILE);
         let text = fs::read(&path).unwrap_or_default();
-        let before: Containers = serde_json::from_slice(&text).unwrap_or_default();
-        Self { path, written: before.clone(), before }
+        let before = serde_json::from_slice::<Containers>(&text).ok();
+        let modified = before.as_ref().and_then(|_| fs::metadata(&path).ok()?.modified().ok());
+        let saved_ms =
+            modified.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_millis()));
+        let before = before.unwrap_or_default();
+        Self { path, written: before.clone(), before, saved_ms }
+    }
+
+    /// Whether a container has exited since the earlier producer process ended. Call it before [`Self::take`]. Without
+    /// an earlier process the result is false, so that a new installation does not report old exits.
+    #[must_use]
+    pub fn has_missed_exit(&self, details: &Details) -> bool {
+        let Some(finished_ms) = details.finished_ms else { return false };
+        match self.before.get(&details.id) {
+            Some(Kept { finished_ms: Some(known_ms), .. }) => *known_ms != finished_ms,
+            Some(kept) => kept.started_ms != details.started_ms,
+            None => self.saved_ms.is_some_and(|ms| ms < u128::from(details.created_ms)),
+        }
     }
 
     /// Removes and returns the data that an earlier run of the producer saved about a container.

@@ -164,6 +164,18 @@ pub struct Health {
     /// `healthy`, `unhealthy`, `starting` or `none`; empty in some versions of Podman.
     #[serde(deserialize_with = "lenient")]
     pub status: String,
+    /// The last few runs of the check, the oldest first.
+    #[serde(deserialize_with = "lenient")]
+    pub log: Vec<HealthCheck>,
+}
+
+/// One run of a health check.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HealthCheck {
+    /// What the check's command printed, or why the container engine could not run it.
+    #[serde(deserialize_with = "lenient")]
+    pub output: String,
 }
 
 /// The configuration with which a container was created.

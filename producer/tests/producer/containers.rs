@@ -234,3 +234,59 @@ fn what_somebody_asked_for_is_no_failure_and_a_crash_after_a_harmless_signal_is_
     }
     assert_eq!(failure(&crash, 5).0, 1);
 }
+
+#[test]
+fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
+    if skipped() {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = FakeBroker::start();
+    // Each container fails once, when the file /fail appears.
+    let run = |what, flags: &[&str], fail: &str| {
+        let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
+        Container::run(what, flags, &format!("{wait}; echo last words; {fail}"))
+    };
+    let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
+    let cases = [
+        (run("missed-crash", &["--restart=always"], "exit 4"), 4, "running 1"),
+        (run("missed-oom", &limited, "exec tail /dev/zero"), 137, "running 1"),
+        (run("missed-exit", &[], "exit 5"), 5, "exited 0"),
+    ];
+    let mut producer = watching(&broker, folder.path());
+    for (container, ..) in &cases {
+        wait_for(&broker, &container.topic("metrics", "/state"), |_| true);
+    }
+    producer.signal(nix::sys::signal::Signal::SIGTERM);
+    producer.wait();
+    for (container, _, status) in &cases {
+        // The command fails if the container exits before the engine has collected its result.
+        let _ = docker(&["exec", &container.name, "touch", "/fail"]);
+        let inspect = ["inspect", "--format={{.State.Status}} {{.RestartCount}}", &container.name];
+        wait_until("the failure", || (docker(&inspect).as_deref() == Ok(*status)).then_some(()));
+    }
+    let _producer = watching(&broker, folder.path());
+    for (container, code, _) in &cases {
+        let die = wait_for(&broker, &container.topic("events", ""), |it| it["event"] == "die");
+        wait_for(&broker, &container.topic("metrics", "/state"), |state| state["failed"] == 1);
+        assert_eq!((&die["exit_code"], &die["failed"]), (&(*code).into(), &1.into()), "{die}");
+        assert_eq!(die["oom_killed"], u8::from(*code == 137), "{die}");
+        assert_eq!(die["last_output"], "last words", "{die}");
+    }
+}
+
+#[test]
+fn an_unhealthy_container_has_the_output_of_its_health_check() {
+    if skipped() {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let broker = FakeBroker::start();
+    let check = "--health-cmd=echo connection refused; false";
+    let flags = [check, "--health-interval=1s", "--health-retries=1"];
+    let unhealthy = Container::run("unhealthy", &flags, "sleep 600");
+    let _producer = watching(&broker, folder.path());
+    let topic = unhealthy.topic("metrics", "/state");
+    let state = wait_for(&broker, &topic, |state| state["health"] == "unhealthy");
+    assert_eq!(state["health_output"], "connection refused");
+}

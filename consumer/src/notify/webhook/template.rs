@@ -22,6 +22,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use minijinja::{Environment, ErrorKind, UndefinedBehavior};
 use reqwest::Url;
 use serde_json::{Value, json};
@@ -163,10 +165,8 @@ fn priority(notice: &Notice) -> &'static str {
     }
 }
 
-/// Returns the headers for ntfy. A header is ASCII, so other characters become `?`. Source:
-/// <https://docs.ntfy.sh/publish/>.
+/// Returns the headers for ntfy. Source: <https://docs.ntfy.sh/publish/>.
 fn ntfy_headers(notice: &Notice, link: Option<&str>) -> Vec<(&'static str, String)> {
-    let ascii = |c: char| if c.is_ascii() && !c.is_ascii_control() { c } else { '?' };
     let priority = priority(notice);
     let tag = match priority {
         "urgent" => "rotating_light",
@@ -175,12 +175,20 @@ fn ntfy_headers(notice: &Notice, link: Option<&str>) -> Vec<(&'static str, Strin
         _ => "white_check_mark",
     };
     let mut headers = vec![
-        ("Title", title(notice).chars().map(ascii).collect()),
+        ("Title", header_value(&title(notice))),
         ("Priority", priority.to_owned()),
         ("Tags", tag.to_owned()),
     ];
-    headers.extend(link.map(|link| ("Click", link.chars().map(ascii).collect())));
+    headers.extend(link.map(|link| ("Click", header_value(link))));
     headers
+}
+
+/// Returns a text as printable ASCII. Other text becomes an encoded word of RFC 2047, which ntfy decodes.
+fn header_value(text: &str) -> String {
+    if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
+        return text.to_owned();
+    }
+    format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text))
 }
 
 /// Returns the names of the services that have a built-in template. The error about an unknown service lists them.
@@ -268,6 +276,19 @@ mod tests {
             assert!(body.headers.contains(&header), "{header:?}");
         }
         assert!(body.headers.iter().all(|(_, value)| value.is_ascii()));
+    }
+
+    #[test]
+    fn a_shortened_ntfy_title_arrives_intact() {
+        let one =
+            |n| Alert { topic: format!("metrics/docker/vm/café{n}/cpu"), ..alert(Kind::Fired) };
+        let mut notice = Notice::new(7, Destination::Console, one(0));
+        notice.more = (1..30).map(one).collect();
+        let headers = ready("ntfy").render(letter(&notice)).expect("right").headers;
+        let word = headers[0].1.strip_prefix("=?UTF-8?B?").and_then(|it| it.strip_suffix("?="));
+        let decoded = BASE64_STANDARD.decode(word.expect(&headers[0].1)).expect("base64");
+        let decoded = String::from_utf8(decoded).expect("text");
+        assert!(decoded.contains("café0 on vm, ") && decoded.contains(", … and "), "{decoded}");
     }
 
     #[test]

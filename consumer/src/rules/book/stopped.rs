@@ -30,7 +30,17 @@ const SAMPLES_MISSED: u32 = 3;
 /// How long a time series must have no samples before it counts as ended. Prometheus waits equally long.
 const SERIES_GONE_AFTER_MS: u64 = 300_000;
 
+/// The same for a series that is pushed so rarely that its interval is unknown. It allows for a daily job.
+const RARE_SERIES_GONE_AFTER_MS: u64 = 25 * 3_600_000;
+
 impl Book {
+    /// Notes that the source has ended a series, so that the series is no longer taken for a rare one.
+    pub fn mark_stale(&mut self, topic: &Topic) {
+        for (_, state) in self.topics.get_mut(topic).into_iter().flatten() {
+            state.irregular = false;
+        }
+    }
+
     /// Ends the threshold alerts of time series that no longer receive samples.
     pub(super) fn end_series(
         &mut self,
@@ -39,7 +49,9 @@ impl Book {
         verdicts: &mut Vec<Verdict>,
     ) {
         let has_stopped = |state: &mut TopicState| {
-            state.is_silent(SERIES_GONE_AFTER_MS, now_ms, watching_since_ms)
+            let after_ms =
+                if state.irregular { RARE_SERIES_GONE_AFTER_MS } else { SERIES_GONE_AFTER_MS };
+            state.is_silent(after_ms, now_ms, watching_since_ms)
         };
         self.end_thresholds(series::PREFIX, |_| true, has_stopped, now_ms, verdicts);
     }
@@ -78,6 +90,7 @@ impl Book {
                 state.missed >= SAMPLES_MISSED && state.is_silent(PART_GONE_AFTER_MS, now_ms, 0)
             };
             self.end_thresholds(&begin, |_| true, has_stopped, now_ms, &mut verdicts);
+            self.inhibit(&mut verdicts);
         }
         verdicts
     }

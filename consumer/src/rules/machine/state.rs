@@ -52,6 +52,12 @@ pub struct TopicState {
     /// The time between two samples of the topic, as the samples themselves say, or 0 if it is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
+    /// Whether the source's interval is unknown. The value of a sample then holds until the next sample.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub irregular: bool,
+    /// The number of consecutive samples that lacked the rule's field.
+    #[serde(skip)]
+    pub skipped: u32,
     /// Counts the samples of a related topic, such as the container's `state`. Each sample of this topic resets the
     /// count, so a high count suggests that this topic is no longer measured.
     #[serde(skip)]
@@ -64,8 +70,8 @@ pub struct TopicState {
     /// enough.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub clear_since_ms: u64,
-    /// The time of the sample that ended the last alert, by the clock of the machine that measured it. It is 0 if there
-    /// was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
+    /// The time since which `clear` had held when the last alert ended, by the clock of the machine that measured it.
+    /// It is 0 if there was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ended_ms: u64,
     /// The minimum time for which the rule's `clear` condition must hold to end the current alert. This is set only if
@@ -144,9 +150,14 @@ impl TopicState {
         gap_ms
     }
 
+    /// Whether samples are missing in a gap of `gap_ms`, so that it interrupts a condition that must hold for `run_ms`.
+    pub(super) fn is_interrupted(&self, gap_ms: u64, run_ms: u64) -> bool {
+        !self.irregular && gap_ms > self.unbroken_ms(run_ms)
+    }
+
     /// Returns the longest gap between two samples that does not interrupt a rule's condition. `run_ms` is how long the
     /// rule requires the condition to hold.
-    pub(super) fn unbroken_ms(&self, run_ms: u64) -> u64 {
+    fn unbroken_ms(&self, run_ms: u64) -> u64 {
         self.silence_ms(run_ms.max(GAP_MS_MAX))
     }
 

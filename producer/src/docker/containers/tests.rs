@@ -702,3 +702,41 @@ fn without_processes_a_network_is_whose_it_was_asked_to_be() {
     let expect = [machine.clone(), machine.clone(), machine];
     assert_eq!(networks_of(&mut scene, ["a", "b", "c"]), expect);
 }
+
+#[test]
+fn a_crash_and_restart_without_events_is_reported_once() {
+    let crashed = |previous_exit| Details { finished_ms: Some(500), previous_exit, ..restarted(1) };
+    for (restarts_producer, previous_exit) in
+        [(false, Some((137, true))), (true, Some((137, true))), (true, None)]
+    {
+        let mut scene = Scene::new(Filter::default());
+        scene.seen(running(ID, "web"), None);
+        scene.tick();
+        if restarts_producer {
+            scene.restart();
+        }
+        let told = scene.seen(crashed(previous_exit), None);
+        assert_eq!(events(&told), ["die", "restart"]);
+        assert_eq!((&told[0].1["failed"], &told[1].1["failed"]), (&1.into(), &1.into()));
+        assert_eq!(told[0].1["exit_code"].as_i64(), previous_exit.map(|(code, _)| code));
+        scene.tick();
+        scene.restart();
+        assert_eq!(events(&scene.seen(crashed(previous_exit), None)), [""; 0]);
+    }
+    let mut installed_later = Scene::new(Filter::default());
+    assert_eq!(events(&installed_later.seen(crashed(None), None)), [""; 0]);
+}
+
+#[test]
+fn the_file_of_an_earlier_version_reveals_a_crash_but_repeats_no_old_exit() {
+    let exited = Details { finished_ms: Some(500), ..ended(3) };
+    let crashed = Details { finished_ms: Some(500), ..restarted(1) };
+    let kept = serde_json::json!({ID: {"name": "web", "started_ms": exited.started_ms}});
+    for (details, expected) in [(exited, &[][..]), (crashed, &["die", "restart"])] {
+        let mut scene = Scene::new(Filter::default());
+        let file = scene.folder.path().join(super::super::roster::FILE);
+        std::fs::write(file, kept.to_string()).expect("written");
+        scene.restart();
+        assert_eq!(events(&scene.seen(details, None)), expected);
+    }
+}

@@ -6,7 +6,7 @@ use std::{fmt, mem};
 
 use aklight_common::metrics::{field, number};
 use aklight_common::record::Record;
-use aklight_common::series::{self, Family, Series};
+use aklight_common::series::{self, Family, Kind, Series};
 use aklight_store::Access;
 use foldhash::fast::RandomState;
 
@@ -26,6 +26,10 @@ const AHEAD_MS_MAX: u64 = 86_400_000;
 /// How far the timestamp of a running total of deltas may be ahead of the broker's clock. Each total is dated after the
 /// previous one, so one timestamp far in the future would hide all following totals from queries.
 const DELTA_AHEAD_MS_MAX: u64 = 10_000;
+
+/// How long before the first delta of a counter its initial 0 is dated. A window of one minute then contains both
+/// samples, and `irate` shows no spike.
+const INITIAL_ZERO_MS: u64 = 15_000;
 
 /// The sampling interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
 const INTERVAL_MS_FIRST: u64 = 60_000;
@@ -65,6 +69,7 @@ pub(super) struct Points {
     samples: Vec<Point>,
     /// Whether the log has no sample of the series.
     pub(super) is_new: bool,
+    is_counter: bool,
     /// The newest record of the series.
     last: Option<Stored>,
 }
@@ -131,7 +136,8 @@ impl Batch {
         match Series::new(family, labels) {
             Ok(_) if samples.is_empty() => self.bytes += series::DESCRIPTION_BYTES_MAX,
             Ok(series) => {
-                let points = Points { series, samples, is_new: true, last: None };
+                let is_counter = matches!(family.kind, Kind::Counter | Kind::Histogram);
+                let points = Points { series, samples, is_new: true, is_counter, last: None };
                 self.bytes += points.bytes();
                 self.series.push(points);
             }
@@ -304,6 +310,16 @@ impl Points {
             // Each total is dated after the previous one. Otherwise the counter would seem to have restarted.
             last_ms = point.ts_ms.min(now_ms + DELTA_AHEAD_MS_MAX).max(last_ms.saturating_add(1));
             (point.ts_ms, point.value) = (last_ms, Some(total));
+        }
+        // The total is known to begin at 0. Without this sample, rules and `increase` would miss the first delta.
+        if let Some(&first) = self.samples.first()
+            && self.is_new
+            && self.is_counter
+            && first.delta.is_some()
+            && first.ts_ms > INITIAL_ZERO_MS
+        {
+            let ts_ms = first.ts_ms - INITIAL_ZERO_MS;
+            self.samples.insert(0, Point { ts_ms, value: Some(0.0), delta: None, ..first });
         }
     }
 

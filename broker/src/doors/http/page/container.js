@@ -185,6 +185,7 @@ export class ContainerView {
       ['CPU limit', info.limit_cpus > 0 ? `${info.limit_cpus} CPU` : 'none'],
       ['Memory limit', info.limit_bytes > 0 ? bytes(info.limit_bytes) : 'none'],
       ['Up', thing.metrics.state?.value === 1 && info.started ? `${duration(this.store.now() - started)}, since ${moment(started)}` : undefined],
+      ['Failed health check', thing.metrics.state?.health_output],
       ['Its machine', clockOf(this.producer, this.store)],
       ['Restarts', inUnit(thing.number('restarts'))], ['Network', info.network], ['Read from', info.source],
       // A renamed container has a link to the values that were measured under its old name.

@@ -41,9 +41,10 @@ function lastMinute({ payload: event, at }) {
   return el('details', {}, el('summary', {}, `its last minute${until}`), el('div', { class: 'minutes' }, known.map((list) => minute(...list))));
 }
 
-/** The last lines that a container wrote. */
-function lastOutput({ payload: { last_output: lines } }) {
-  return lines ? el('details', { open: true }, el('summary', {}, 'its last output'), el('pre', { class: 'output' }, lines)) : null;
+/** The last lines that a container wrote, or the output of its failed health check. */
+function lastOutput({ payload: { last_output: own, health_output: check } }) {
+  const lines = own ?? check;
+  return lines ? el('details', { open: true }, el('summary', {}, own ? 'its last output' : 'health check output'), el('pre', { class: 'output' }, lines)) : null;
 }
 
 /** A list of event records, newest first. */

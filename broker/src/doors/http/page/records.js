@@ -3,7 +3,7 @@
 
 const TEXTS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
   'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',
-  'engine_error', 'fire', 'for', 'breaker']);
+  'health_output', 'engine_error', 'fire', 'for', 'breaker']);
 const MOMENTS = new Set(['ts', 'since', 'created', 'started', 'last_ts', 'until', 'muted_until']);
 const LISTS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
 const WORDS = new Set(['channels']);
@@ -27,6 +27,7 @@ function fits(name, value) {
   if (WORDS.has(name)) return Array.isArray(value) && value.length <= LENGTH && value.every((word) => typeof word === 'string');
   if (name === 'mutes') return Array.isArray(value) && value.length <= LENGTH && value.every((mute) => hasAll(mute, 'rule', 'match', 'by', 'until', 'reason'));
   if (name === 'added') return Array.isArray(value) && value.length <= LENGTH && value.every((rule) => hasAll(rule, 'rule', 'match', 'fire', 'by'));
+  if (name === 'rule_warnings') return Array.isArray(value) && value.length <= LENGTH && value.every((warning) => hasAll(warning, 'text', 'error'));
   // Fields with a dot in their names are labels. The limit of a rule may be a word.
   if (TEXTS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value))) return typeof value === 'string';
   return isNumber(value) || typeof value === 'boolean';

@@ -36,9 +36,10 @@ export class Watching {
     this.list = el('ul', { class: 'watching' });
     this.lastly = el('p', { class: 'quiet' });
     this.muted = el('ul', { class: 'watching' });
+    this.warnings = el('ul', { class: 'watching', 'aria-label': 'Rules that cannot fire' });
     this.test = el('button', { type: 'button', onclick: () => attempt(() => act({ action: 'test', rule: '+', match: '#' }), 'A test message is on its way through every channel: see Messages below.') }, 'Send a test message');
     this.root = el('section', { class: 'card padded', 'aria-label': 'Consumers' },
-      el('div', { class: 'watchers' }, el('div', {}, this.list, this.lastly), this.test), this.muted);
+      el('div', { class: 'watchers' }, el('div', {}, this.list, this.lastly), this.test), this.warnings, this.muted);
   }
 
   update() {
@@ -49,6 +50,17 @@ export class Watching {
     this.test.hidden = !watchers.some(({ works }) => works);
     arrange(this.muted, store.mutes().map((mute) => this.mute(mute)));
     this.muted.hidden = this.muted.children.length === 0;
+    this.showWarnings(watchers.flatMap(({ id, works, rule_warnings: warnings = [] }) => (works ? warnings.map((warning) => ({ ...warning, id })) : [])));
+  }
+
+  /** Lists the rules that cannot fire. The list is rewritten only if it changed, so that users can copy its text. */
+  showWarnings(warnings) {
+    const json = JSON.stringify(warnings);
+    if (json === this.shownWarnings) return;
+    this.shownWarnings = json;
+    this.warnings.hidden = warnings.length === 0;
+    this.warnings.replaceChildren(...warnings.map(({ id, text, error }) => el('li', {},
+      el('i', { class: 'dot', 'data-kind': error ? 'bad' : 'warn', 'aria-hidden': 'true' }), el('span', {}, `${id}: ${text}`))));
   }
 
   consumer(watcher) {

@@ -1,0 +1,267 @@
+//! Containers that fail periodically, under the built-in rules. Replies of a container engine pass through the
+//! producer's collector, and its records through the consumer's rule engine. The clock is injected.
+
+use std::io::{PipeReader, PipeWriter, Read as _};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use aklight_common::clock::{SharedClock, SystemClock};
+use aklight_consumer::notify::message::state;
+use aklight_consumer::rules::DEFAULTS;
+use aklight_producer::docker::Watch;
+use aklight_producer::docker::containers::{Containers, News};
+use aklight_producer::docker::details::Details;
+use aklight_producer::docker::events::{Action, Happening};
+use aklight_producer::docker::group::Hierarchies;
+use aklight_producer::pipe::Lines;
+use aklight_producer::readings::{Moment, Root};
+use aklight_producer::record::{Said, parse_line};
+use aklight_producer::sample::mark_interval;
+use serde_json::{Value, json};
+
+use super::harness::{Harness, MINUTE, SECOND, START_MS};
+
+/// The producer's `--interval`. It is longer than the default so that the hours of these tests take little time.
+const INTERVAL_MS: u64 = 5 * SECOND;
+
+/// The default of the consumer's `--group-wait`.
+const GROUP_WAIT_MS: u64 = 5 * SECOND;
+
+/// The periods of the failures. They include both sides of each duration in the built-in rules.
+const PERIODS_S: [u64; 12] = [10, 30, 55, 65, 70, 125, 195, 240, 295, 330, 480, 600];
+
+/// What happens to the container in each period.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    /// It exits with code 1.
+    Crash,
+    /// Its memory is nearly full for most of the period, and then the kernel kills it.
+    OutOfMemory,
+    /// It is unhealthy for the second half of the period, and then healthy again.
+    Unhealthy,
+    /// It is unhealthy for the second half of the period, and then exits with code 1.
+    UnhealthyThenCrash,
+}
+
+/// A producer that watches the container `web`, and a consumer that receives its records.
+struct Pipeline {
+    containers: Containers,
+    lines: Lines,
+    pipe: (PipeReader, PipeWriter),
+    clock: SharedClock,
+    consumer: Harness,
+    inspected: Value,
+    at_ms: u64,
+    spool: tempfile::TempDir,
+}
+
+fn timestamp(at_ms: u64) -> String {
+    jiff::Timestamp::from_millisecond((START_MS + at_ms).cast_signed()).expect("a time").to_string()
+}
+
+fn collector(spool: &tempfile::TempDir) -> Containers {
+    let host = Root::at(spool.path());
+    let watch = Watch {
+        producer: "vm".to_owned(),
+        address: None,
+        filter: Default::default(),
+        host: host.clone(),
+        folder: spool.path().to_owned(),
+        output: true,
+        scrape_every: Duration::from_secs(15),
+    };
+    Containers::new(&watch, Hierarchies::find(host), INTERVAL_MS * 1000)
+}
+
+impl Pipeline {
+    fn new() -> Self {
+        let spool = tempfile::tempdir().expect("a folder");
+        let mut pipeline = Self {
+            containers: collector(&spool),
+            lines: Lines::default(),
+            pipe: std::io::pipe().expect("a pipe"),
+            clock: SystemClock::shared(),
+            consumer: Harness::new(DEFAULTS, GROUP_WAIT_MS),
+            inspected: json!({"Id": "ab", "Name": "/web", "RestartCount": 0,
+                "State": {"Status": "running", "StartedAt": timestamp(0)}}),
+            at_ms: 0,
+            spool,
+        };
+        pipeline.event(None);
+        pipeline
+    }
+
+    fn now(&self) -> Moment {
+        Moment { wall_ms: START_MS + self.at_ms, monotonic_us: self.at_ms * 1000 }
+    }
+
+    fn event(&mut self, action: Option<Action>) {
+        let now = self.now();
+        let details = Details::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
+        let cause = action.map(|action| Happening { action, ts_ms: now.wall_ms });
+        self.containers.take(News::Seen(Box::new(details), cause), now, &mut self.lines);
+    }
+
+    fn set_health(&mut self, status: &str) {
+        let log = json!([{"ExitCode": 7, "Output": "Failed to connect to localhost port 9200\n"}]);
+        self.inspected["State"]["Health"] = json!({"Status": status, "Log": log});
+        self.event(Some(Action::Health(Some(status.to_owned()))));
+    }
+
+    /// The container exits, and Docker restarts it before the next measurement.
+    fn crash(&mut self, code: i64) {
+        let (restarts, now) = (self.inspected["RestartCount"].as_u64(), timestamp(self.at_ms));
+        self.inspected["RestartCount"] = json!(restarts.expect("a count") + 1);
+        self.inspected["State"] = json!({"Status": "restarting", "ExitCode": code, "FinishedAt": now,
+            "OOMKilled": code == 137, "StartedAt": self.inspected["State"]["StartedAt"]});
+        if code == 137 {
+            self.event(Some(Action::Oom));
+        }
+        self.event(Some(Action::Die(Some(code))));
+        self.inspected["State"] = json!({"Status": "running", "StartedAt": now, "FinishedAt": now});
+        self.event(Some(Action::Start));
+    }
+
+    /// Advances the clock by one interval, measures the container, and delivers all records.
+    fn measure(&mut self, memory_percent: u64) {
+        self.at_ms += INTERVAL_MS;
+        let now = self.now();
+        let stats = json!({"memory_stats": {"usage": memory_percent, "limit": 100}});
+        let stats = Box::new(serde_json::from_value(stats).expect("valid"));
+        self.containers.take(News::Measured("ab".to_owned(), stats, now), now, &mut self.lines);
+        self.containers.tick(now, &mut self.lines);
+        self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
+        let mut bytes = [0; 1 << 15];
+        let length = self.pipe.0.read(&mut bytes).expect("read");
+        for line in bytes[..length].split(|byte| *byte == b'\n') {
+            if let Some(Said::Record(mut record)) = parse_line(line) {
+                mark_interval(&mut record.payload, INTERVAL_MS * 1000);
+                self.consumer.record(self.at_ms, &record.topic, &record.payload);
+            }
+        }
+        self.consumer.tick(self.at_ms);
+    }
+
+    fn run_period(&mut self, fault: Fault, period_ms: u64) {
+        let steps = period_ms / INTERVAL_MS;
+        for step in 0..steps {
+            if step == steps / 2 && matches!(fault, Fault::Unhealthy | Fault::UnhealthyThenCrash) {
+                self.set_health("unhealthy");
+            }
+            self.measure(if fault == Fault::OutOfMemory && step > 0 { 98 } else { 20 });
+        }
+        match fault {
+            Fault::Crash | Fault::UnhealthyThenCrash => self.crash(1),
+            Fault::OutOfMemory => self.crash(137),
+            Fault::Unhealthy => self.set_health("healthy"),
+        }
+    }
+
+    fn run_stable(&mut self, ms: u64) {
+        (0..ms / INTERVAL_MS).for_each(|_| self.measure(20));
+    }
+}
+
+/// Runs each period for 20 minutes, so that the first hour includes the end of the incident, and some for the whole hour.
+fn check_all_periods(fault: Fault) {
+    let mut failures = Vec::new();
+    let cases = PERIODS_S.map(|s| (s, 20)).into_iter().chain([70, 240, 600].map(|s| (s, 60)));
+    for (period_s, minutes) in cases {
+        let (mut pipeline, period_ms) = (Pipeline::new(), period_s * SECOND);
+        while pipeline.at_ms < minutes * MINUTE {
+            pipeline.run_period(fault, period_ms);
+        }
+        let stable_ms = pipeline.at_ms;
+        pipeline.run_stable(13 * MINUTE);
+        let sent = &pipeline.consumer.sent;
+        let firing = sent.iter().filter(|(_, notice)| state(notice) == "firing").count();
+        let resolved: Vec<_> = sent.iter().filter(|(_, it)| state(it) == "resolved").collect();
+        let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
+        let is_right = if fault == Fault::Unhealthy && period_ms / 2 <= MINUTE {
+            // The rule waits for a minute.
+            sent.is_empty()
+        } else {
+            sent.first().is_some_and(is_prompt)
+                && firing <= 2
+                && matches!(resolved[..], [(at_ms, _)] if *at_ms > stable_ms)
+                && sent.last() == resolved.last().copied()
+        };
+        if !is_right {
+            let (count, transcript) = (sent.len(), pipeline.consumer.transcript());
+            failures.push(format!("{period_s} s for {minutes} min: {count}\n{transcript:.700}"));
+        }
+    }
+    assert!(failures.is_empty(), "{} cases:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn a_crash_loop_of_any_period_sends_at_most_three_notifications() {
+    check_all_periods(Fault::Crash);
+}
+
+#[test]
+fn an_oom_loop_of_any_period_sends_at_most_three_notifications() {
+    check_all_periods(Fault::OutOfMemory);
+}
+
+#[test]
+fn flapping_health_of_any_period_sends_at_most_three_notifications() {
+    check_all_periods(Fault::Unhealthy);
+}
+
+#[test]
+fn an_unhealthy_crash_loop_of_any_period_sends_at_most_three_notifications() {
+    check_all_periods(Fault::UnhealthyThenCrash);
+}
+
+#[test]
+fn an_inhibited_alert_is_sent_if_it_outlasts_the_failure() {
+    let mut pipeline = Pipeline::new();
+    pipeline.run_period(Fault::Crash, MINUTE);
+    pipeline.set_health("unhealthy");
+    pipeline.run_stable(11 * MINUTE);
+    assert_eq!(pipeline.consumer.sent.len(), 1, "{}", pipeline.consumer.transcript());
+    pipeline.run_stable(2 * MINUTE);
+    let transcript = pipeline.consumer.transcript();
+    assert!(transcript.contains("FIRING [critical] container-unhealthy"), "{transcript}");
+}
+
+#[test]
+fn an_unhealthy_alert_quotes_the_health_check() {
+    let mut pipeline = Pipeline::new();
+    pipeline.run_period(Fault::Unhealthy, 3 * MINUTE);
+    let transcript = pipeline.consumer.transcript();
+    let expected = "is unhealthy, for 1m; health check: Failed to connect to localhost port 9200";
+    assert!(transcript.contains(expected), "{transcript}");
+}
+
+/// The last measurement can fall between the kill and the event that reports it.
+#[test]
+fn an_oom_alert_shows_the_peak_before_the_kill() {
+    let mut pipeline = Pipeline::new();
+    for percent in [70, 80, 90, 99, 1] {
+        pipeline.measure(percent);
+    }
+    pipeline.crash(137);
+    pipeline.run_stable(MINUTE);
+    let transcript = pipeline.consumer.transcript();
+    assert!(transcript.contains("▁ 99.0 % (peak)"), "{transcript}");
+}
+
+#[test]
+fn a_crash_while_the_producer_was_stopped_is_notified_once() {
+    let mut pipeline = Pipeline::new();
+    pipeline.run_stable(MINUTE);
+    let crashed = timestamp(2 * MINUTE);
+    pipeline.inspected["RestartCount"] = json!(1);
+    pipeline.inspected["State"] =
+        json!({"Status": "running", "StartedAt": crashed, "FinishedAt": crashed});
+    for _ in 0..2 {
+        pipeline.at_ms += 30 * MINUTE;
+        pipeline.containers = collector(&pipeline.spool);
+        pipeline.event(None);
+        pipeline.run_stable(13 * MINUTE);
+    }
+    let states: Vec<_> = pipeline.consumer.sent.iter().map(|(_, notice)| state(notice)).collect();
+    assert_eq!(states, ["firing", "resolved"], "{}", pipeline.consumer.transcript());
+}

@@ -1,0 +1,267 @@
+//! Every form of rule against the payloads that every source stores, with an injected clock. `protocols` sends the
+//! same payloads through a real broker.
+
+use aklight_common::series::{Family, Kind as SeriesKind, Series};
+use aklight_consumer::rules::Kind;
+use aklight_producer::sample::{Sample, mark_interval};
+use serde_json::{Value, json};
+
+use super::harness::{Harness, MINUTE, SECOND, START_MS};
+
+/// The gaps between samples in seconds. Each list is repeated.
+type Gaps = &'static [u64];
+const REGULAR: &[Gaps] = &[&[5], &[75], &[1200]];
+const ANY: &[Gaps] = &[&[5], &[75], &[1200], &[3, 200, 40, 1500, 7]];
+
+/// What a source measures: the time, the previous gap, a number, and a word.
+struct Point {
+    ts: u64,
+    gap_ms: u64,
+    number: f64,
+    word: &'static str,
+}
+
+struct Source {
+    name: &'static str,
+    gaps: &'static [Gaps],
+    /// The field with the number, and the field with the word, if the payloads have them.
+    fields: (Option<&'static str>, Option<&'static str>),
+    record: fn(&Point) -> (String, Vec<u8>),
+}
+
+fn text(topic: &str, payload: impl ToString) -> (String, Vec<u8>) {
+    (topic.to_owned(), payload.to_string().into_bytes())
+}
+
+fn series(point: &Point, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
+    let series = Series::new(Family { name: "errors", kind, unit: "" }, vec![("job", "shop")]);
+    let series = series.expect("a series");
+    (series.topic().to_owned(), series.payload(point.ts, Some(point.number), interval_ms))
+}
+
+const VALUE: (Option<&str>, Option<&str>) = (Some("value"), None);
+
+const SOURCES: [Source; 11] = [
+    Source {
+        name: "the producer",
+        gaps: REGULAR,
+        fields: (Some("value"), Some("health")),
+        record: |it| {
+            let sample = Sample::new(it.ts, it.number, "state").with("health", it.word);
+            let mut payload = sample.to_json().into_bytes();
+            mark_interval(&mut payload, it.gap_ms * 1000);
+            ("metrics/docker/vm/web/state".to_owned(), payload)
+        },
+    },
+    Source {
+        name: "MQTT JSON",
+        gaps: ANY,
+        fields: (Some("temperature"), Some("door")),
+        record: |it| text("home/fridge", json!({"temperature": it.number, "door": it.word})),
+    },
+    Source {
+        name: "MQTT JSON, nested, with a quoted number",
+        gaps: ANY,
+        fields: (Some("AM2301.Temperature"), Some("Switch.0")),
+        record: |it| {
+            let sensor = json!({"Temperature": it.number.to_string()});
+            text("tele/fridge/SENSOR", json!({"AM2301": sensor, "Switch": [it.word]}))
+        },
+    },
+    Source {
+        name: "a plain number",
+        gaps: ANY,
+        fields: VALUE,
+        record: |it| text("home/fridge", it.number),
+    },
+    Source {
+        name: "a plain word",
+        gaps: ANY,
+        fields: (None, Some("value")),
+        record: |it| text("home/door", it.word),
+    },
+    Source {
+        name: "HTTP",
+        gaps: ANY,
+        fields: VALUE,
+        record: |it| text("metrics/shop/orders", json!({"ts": it.ts, "value": it.number})),
+    },
+    Source {
+        name: "Kafka JSON, with a time in seconds",
+        gaps: ANY,
+        fields: (Some("amount"), Some("status")),
+        record: |it| {
+            text("shop/orders", json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}))
+        },
+    },
+    Source {
+        name: "StatsD",
+        gaps: &[&[1], &[15], &[1, 15, 4, 11]],
+        fields: VALUE,
+        record: |it| series(it, SeriesKind::Gauge, 15_000),
+    },
+    Source {
+        name: "OTLP and remote write",
+        gaps: ANY,
+        fields: VALUE,
+        // The broker estimates the interval from the gap, up to five minutes.
+        record: |it| series(it, SeriesKind::Gauge, it.gap_ms.min(5 * MINUTE)),
+    },
+    Source {
+        name: "a scraped gauge",
+        gaps: REGULAR,
+        fields: VALUE,
+        record: |it| series(it, SeriesKind::Gauge, it.gap_ms),
+    },
+    Source {
+        name: "a scraped counter",
+        gaps: REGULAR,
+        fields: VALUE,
+        record: |it| series(it, SeriesKind::Counter, it.gap_ms),
+    },
+];
+
+const FORMS: [&str; 11] = [
+    "fire = '> 8'",
+    "fire = '> 8'\nfor = '1m'",
+    "fire = '> 8'\nclear = '< 6'\nclear_for = '1m'",
+    "fire = '> 8'\nrepeat = '1m'",
+    "fire = '> 8'\naverage = '1m'",
+    "fire = '> 0'\nincrease = '1m'",
+    "fire = '== 21'",
+    "fire = '!= 4'\nfor = '1m'",
+    "fire = '== open'",
+    "fire = '!= closed'\nfor = '1m'\nclear_for = '1m'",
+    "absent = '30m'",
+];
+
+fn rule(pattern: &str, keys: &str) -> String {
+    format!("[[rule]]\nname = 'r'\nmatch = '{pattern}'\n{keys}\n")
+}
+
+fn kinds(consumer: &Harness) -> Vec<Kind> {
+    consumer.sent.iter().flat_map(|(_, notice)| notice.alerts()).map(|it| it.kind).collect()
+}
+
+/// Runs a normal phase, a phase with the problem, and another normal phase. Returns what is wrong.
+fn check(source: &Source, gaps: Gaps, form: &str) -> Result<(), String> {
+    let (is_absent, is_increase) = (form.contains("absent"), form.contains("increase"));
+    let is_word = form.contains("open") || form.contains("closed");
+    let keys = match if is_word { source.fields.1 } else { source.fields.0 } {
+        _ if is_absent => form.to_owned(),
+        Some(field) => format!("field = '{field}'\n{form}"),
+        None => return Ok(()),
+    };
+    let mut consumer = Harness::new(&rule("#", &keys), 0);
+    let (mut gaps, mut at_ms) = (gaps.iter().cycle(), 0);
+    // A phase has three samples, and more if that is needed to outlast the rule's minute.
+    let mut phase = |consumer: &mut Harness, number: f64, word, is_silent: bool| {
+        let (mut first_ms, mut count) = (None, 0);
+        while count < 3 || at_ms < first_ms.unwrap_or(at_ms) + 2 * MINUTE {
+            let gap_ms =
+                if is_silent { 30 * MINUTE } else { gaps.next().expect("endless") * SECOND };
+            for _ in 0..4 {
+                at_ms += gap_ms / 4;
+                consumer.tick(at_ms);
+            }
+            if !is_silent {
+                let point = Point { ts: START_MS + at_ms, gap_ms, number, word };
+                let (topic, payload) = (source.record)(&point);
+                consumer.record(at_ms, &topic, &payload);
+                consumer.tick(at_ms);
+            }
+            (first_ms, count) = (first_ms.or(Some(at_ms)), count + 1);
+        }
+        kinds(consumer)
+    };
+    let before = phase(&mut consumer, 4.0, "closed", false);
+    let during = phase(&mut consumer, 21.0, "open", is_absent);
+    let after = phase(&mut consumer, if is_increase { 21.0 } else { 4.0 }, "closed", false);
+    let is_right = before.is_empty()
+        && during.first() == Some(&Kind::Fired)
+        && after.last() == Some(&Kind::Resolved)
+        && after.contains(&Kind::Reminder) == form.contains("repeat");
+    is_right.then_some(()).ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
+}
+
+#[test]
+fn every_form_of_rule_fires_and_resolves_for_every_source() {
+    let mut failures = Vec::new();
+    for source in &SOURCES {
+        for (gaps, form) in source.gaps.iter().flat_map(|gaps| FORMS.map(|form| (gaps, form))) {
+            if let Err(kinds) = check(source, gaps, form) {
+                failures.push(format!("{}, gaps {gaps:?}, {form:?}: {kinds}", source.name));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{} cases:\n{}", failures.len(), failures.join("\n"));
+}
+
+/// Delivers each payload at its second, while the clock runs for ten minutes. Returns the notifications.
+fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Kind)> {
+    let mut consumer = Harness::new(&rule("#", keys), 0);
+    for second in 0..600 {
+        for (_, payload) in payloads.iter().filter(|(at, _)| *at == second) {
+            consumer.record(second * SECOND, topic, payload.as_bytes());
+        }
+        consumer.tick(second * SECOND);
+    }
+    consumer.sent.iter().map(|(at_ms, notice)| (at_ms / SECOND, notice.alert.kind)).collect()
+}
+
+#[test]
+fn a_sensor_that_reports_less_often_than_for_fires_with_its_second_sample() {
+    let sent = timeline("fire = '> 8'\nfor = '1m'", "home/fridge", &[(0, "21"), (75, "21")]);
+    assert_eq!(sent, [(75, Kind::Fired)]);
+}
+
+#[test]
+fn a_state_that_is_sent_only_when_it_changes_holds_until_the_next_change() {
+    let keys = "fire = '== ON'\nfor = '1m'\nclear_for = '1m'";
+    let sent = timeline(keys, "home/door", &[(0, "ON"), (30, "OFF"), (100, "ON"), (300, "OFF")]);
+    assert_eq!(sent, [(160, Kind::Fired), (360, Kind::Resolved)]);
+}
+
+#[test]
+fn a_total_that_is_sent_only_when_it_grows_fires_for_each_increase() {
+    let sent = timeline("fire = '> 0'\nincrease = '1m'", "a/b", &[(0, "7"), (10, "8"), (200, "9")]);
+    let (fired, resolved) = (Kind::Fired, Kind::Resolved);
+    assert_eq!(sent, [(10, fired), (70, resolved), (200, fired), (260, resolved)]);
+}
+
+#[test]
+fn an_old_total_fires_nothing_and_a_restarted_counter_counts_from_zero() {
+    let total = |value: u64| json!({"value": value, "type": "counter"}).to_string();
+    let payloads = [(0, &*total(900)), (15, &*total(900)), (30, &*total(2))];
+    let sent = timeline("fire = '> 0'\nincrease = '20m'", "a/b", &payloads);
+    assert_eq!(sent, [(30, Kind::Fired)]);
+}
+
+#[test]
+fn the_consumer_reports_rules_that_it_cannot_evaluate() {
+    let warnings = |pattern: &str, records: &[(&str, &str)]| -> Value {
+        let rules = rule(pattern, "field = 'temperature'\nfire = '> 8'");
+        let mut consumer = Harness::new(&(rules + aklight_consumer::rules::DEFAULTS), 0);
+        for (topic, payload) in records {
+            consumer.record(0, topic, payload.as_bytes());
+        }
+        serde_json::to_value(consumer.engine.watching()).expect("JSON")["rule_warnings"].take()
+    };
+    let (good, bad) = (("home/a", r#"{"temperature":1}"#), ("home/a", r#"{"temp":1}"#));
+    // The built-in rules about file systems do not apply to this sample, which is no reason for a warning.
+    let disk = ("metrics/docker/vm/disk", r#"{"value":1}"#);
+    assert_eq!(warnings("home/+", &[bad, good, bad, disk]), json!([]));
+    for (pattern, records, is_error, text) in [
+        ("home/+", &[bad][..], true, "home/a has no number in the field \"temperature\""),
+        ("home/+", &[("home/a", r#"{"temperature":"warm"}"#)], true, "home/a has no number"),
+        ("home/+", &[[good].as_slice(), &[bad; 10]].concat(), true, "home/a has no number"),
+        ("home/+", &[good, ("home/b", "\u{1}")], false, "1 of 2 topics"),
+        ("home.a", &[good], false, "has received no sample"),
+        ("events/docker/+/+", &[], true, "rules do not apply to events/docker/#"),
+    ] {
+        let found = warnings(pattern, records);
+        assert_eq!(found.as_array().map(Vec::len), Some(1), "{found}");
+        assert_eq!(found[0]["error"], is_error, "{found}");
+        assert!(found[0]["text"].as_str().is_some_and(|it| it.contains(text)), "{found}");
+    }
+}
