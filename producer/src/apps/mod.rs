@@ -84,19 +84,29 @@ fn exported(label: &str) -> &str {
     }
 }
 
+/// Returns the record of a sample that was measured at `ts_ms`, of a series that has one sample in each `every`.
+fn sample_record(series: &Series, value: Option<f64>, ts_ms: u64, every: Duration) -> Record {
+    let interval_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
+    Record { topic: series.topic().to_owned(), payload: series.payload(ts_ms, value, interval_ms) }
+}
+
 impl Outlet {
     /// Sends samples that were measured at `ts_ms`. Waits as long as the rate limit requires.
     async fn send(&self, samples: &[(&Series, Option<f64>)], ts_ms: u64, every: Duration) {
-        let interval_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
-        for part in samples.chunks(RECORDS_AT_ONCE) {
-            let record = |(series, value): &(&Series, _)| Record {
-                topic: series.topic().to_owned(),
-                payload: series.payload(ts_ms, *value, interval_ms),
-            };
+        let record = |&(series, value): &(&Series, _)| sample_record(series, value, ts_ms, every);
+        self.send_records(samples.iter().map(record).collect()).await;
+    }
+
+    /// Sends records. Waits as long as the rate limit requires.
+    async fn send_records(&self, records: Vec<Record>) {
+        let mut records = records.into_iter();
+        while records.len() > 0 {
+            let part: Vec<_> = records.by_ref().take(RECORDS_AT_ONCE).collect();
+            let pause = PAUSE.mul_f64(part.len() as f64 / RECORDS_AT_ONCE as f64);
             let _turn = self.turn.lock().await;
             // The receiver is closed only when this process ends.
-            let _ = self.sender.send(part.iter().map(record).collect()).await;
-            sleep(PAUSE.mul_f64(part.len() as f64 / RECORDS_AT_ONCE as f64)).await;
+            let _ = self.sender.send(part).await;
+            sleep(pause).await;
         }
     }
 }

@@ -2,20 +2,22 @@
 //!
 //! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a
 //! series that is missing from a scrape is marked as ended. `scrape_samples_refused` counts the lines that were left
-//! out.
+//! out. While `up` is 0, its payload has the reason in the field `error`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, Series};
+use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, Series, parts};
 use reqwest::Client;
 use reqwest::header::ACCEPT;
+use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::exposition::{Line, parse};
-use super::{Outlet, Target, exported};
+use super::{Outlet, Target, exported, sample_record};
+use crate::record::Record;
 
 /// The maximum time of a scrape. It is the default of Prometheus.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -75,14 +77,18 @@ pub async fn run(
         let Some(answer) = ending.run_until_cancelled(fetching).await else { break };
         let seconds = (outlet.clock.monotonic_us() - began_us) as f64 / 1e6;
         scraper.take(answer, seconds, began_us / 1000);
-        outlet.send(&scraper.samples(), ts_ms, every).await;
+        outlet.send_records(scraper.records(ts_ms, every)).await;
     }
     outlet.send(&scraper.samples(), outlet.clock.wall_ms(), every).await;
 }
 
 async fn fetch(client: &Client, target: &Target, wait: Duration) -> Result<String, String> {
     // The address is left out of errors, because it may contain a password.
-    let explain = |error: reqwest::Error| format!("{:#}", anyhow::Error::from(error.without_url()));
+    let explain = |error: reqwest::Error| {
+        let hint = target.network_hint.filter(|_| error.is_timeout());
+        let error = anyhow::Error::from(error.without_url());
+        format!("{}{}", error.root_cause(), hint.unwrap_or_default())
+    };
     let request =
         client.get(target.url.clone()).header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1");
     let mut answer = request.timeout(wait).send().await.map_err(explain)?;
@@ -156,6 +162,22 @@ impl Scraper {
         Ok(())
     }
 
+    /// Takes the values of the current scrape as records.
+    fn records(&mut self, ts_ms: u64, every: Duration) -> Vec<Record> {
+        let error = self.problem.clone();
+        let record = |(series, value): (&Series, Option<f64>)| {
+            let mut record = sample_record(series, value, ts_ms, every);
+            let is_up_series = || parts(series.topic()).is_some_and(|[.., name]| name == "up");
+            if let Some(error) = error.as_deref().filter(|_| value == Some(0.0) && is_up_series()) {
+                // The field replaces the closing brace of the JSON object.
+                record.payload.pop();
+                record.payload.extend(format!(",\"error\":{}}}", json!(error)).bytes());
+            }
+            record
+        };
+        self.samples().into_iter().map(record).collect()
+    }
+
     /// Takes the values of the current scrape. A series that has vanished since the previous scrape gets `None`.
     fn samples(&mut self) -> Vec<(&Series, Option<f64>)> {
         let mut samples = Vec::new();
@@ -173,7 +195,7 @@ impl Scraper {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::series::{Description, parts};
+    use aklight_common::series::Description;
 
     use super::*;
     use crate::apps::Given;
@@ -202,6 +224,22 @@ mod tests {
         assert_eq!(scrape(scraper, Ok("a 3"), 1), ["a Some(3.0)", "b None", "up Some(1.0)"]);
         assert_eq!(scrape(scraper, Err("refused"), 2), ["a None", "up Some(0.0)"]);
         assert_eq!(scrape(scraper, Ok("<html>"), 3), ["up Some(0.0)"]);
+    }
+
+    #[test]
+    fn a_target_that_is_down_has_the_reason_in_its_sample() {
+        let mut scraper = scraper();
+        let mut errors = |answer: Result<&str, &str>| {
+            scraper.take(answer.map(str::to_owned).map_err(str::to_owned), 0.0, 0);
+            let error = |record: Record| {
+                let payload: serde_json::Value =
+                    serde_json::from_slice(&record.payload).expect("JSON");
+                Some(format!("{} {}", payload["metric"], payload.get("error")?))
+            };
+            scraper.records(0, WAIT_MAX).into_iter().filter_map(error).collect::<Vec<_>>()
+        };
+        assert_eq!(errors(Err("connection refused")), [r#""up" "connection refused""#]);
+        assert_eq!(errors(Ok("a 0")), [""; 0]);
     }
 
     #[test]

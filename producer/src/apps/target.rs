@@ -12,12 +12,19 @@ pub const LABEL: &str = "aklight.scrape";
 /// The value of the label `job` if `--scrape` gives only a URL.
 const JOB: &str = "exporter";
 
+/// Follows the error of a container that does not answer. Docker drops the packets between two of its networks, so a
+/// missing common network shows as a timeout.
+const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
+file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
+
 /// An exporter, and the labels that its series get.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Target {
     pub(super) url: Url,
     pub(super) job: String,
     pub(super) instance: String,
+    /// The text to append to the error of a scrape that has timed out.
+    pub(super) network_hint: Option<&'static str>,
 }
 
 /// The value of `--scrape`: `URL` or `JOB=URL`.
@@ -55,7 +62,7 @@ impl Given {
             || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let port = url.port_or_known_default().unwrap_or_default();
         let instance = format!("{}:{port}", if is_local { producer } else { host });
-        Target { url, job, instance }
+        Target { url, job, instance, network_hint: None }
     }
 }
 
@@ -92,6 +99,7 @@ impl Target {
             url,
             job: job.to_owned(),
             instance: format!("{container}@{producer}:{}", address.port()),
+            network_hint: Some(NETWORK_HINT),
         })
     }
 }
@@ -102,7 +110,7 @@ mod tests {
 
     #[test]
     fn targets_of_different_machines_have_different_instances() {
-        let shown = |Target { url, job, instance }| format!("{url} {job} {instance}");
+        let shown = |Target { url, job, instance, .. }| format!("{url} {job} {instance}");
         let given = |text: &str| text.parse::<Given>().map(|given| shown(given.target("nas")));
         assert_eq!(
             given("http://127.0.0.1:9100").as_deref(),

@@ -1,7 +1,7 @@
 //! The description and the state of a container, converted from the container engine's reply.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use aklight_common::text::shorten;
 use jiff::Timestamp;
@@ -115,10 +115,10 @@ impl Details {
             host_config,
             network_settings,
         } = inspected;
-        let mut networks = network_settings.networks.values();
+        let networks = network_settings.networks.values();
         let address = match host_config.network_mode.as_str() {
             "host" => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => networks.find_map(|network| network.address.parse().ok()),
+            _ => nearest(networks.filter_map(|network| network.address.parse().ok()).collect()),
         };
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
         let checked = state.health.filter(|_| state.status == RUNNING);
@@ -296,6 +296,20 @@ fn limit_cpus(host: &HostConfig) -> f64 {
 fn unix_ms(text: &str) -> Option<u64> {
     let time: Timestamp = text.parse().ok()?;
     u64::try_from(time.as_millisecond()).ok().filter(|ms| *ms > 0)
+}
+
+/// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
+/// networks of a container engine cannot be reached from a container.
+fn nearest(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
+    // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
+    let differing_bits = |address: &Ipv4Addr| {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+        socket.connect((*address, 1)).ok()?;
+        let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else { return None };
+        Some((local.to_bits() ^ address.to_bits()).checked_ilog2().unwrap_or(0))
+    };
+    let nearest = addresses.into_iter().min_by_key(|it| differing_bits(it).unwrap_or(u32::MAX));
+    nearest.map(IpAddr::V4)
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 // The list of series: the metrics that applications and exporters send. A click on a series selects it for a chart.
 
 import { get } from './api.js';
-import { arrange, el, setAttribute, setText, table } from './dom.js';
+import { arrange, badge, el, setAttribute, setText, table } from './dom.js';
 import { count, duration, inUnit } from './format.js';
 import { isNumber } from './records.js';
 
 export const SERIES = 'metrics/series/#';
+const TARGETS = 'metrics/series/+/+/up/+';
 // The pause in milliseconds between two loads. A search that takes the broker long is repeated less often.
 const EVERY = 1000;
 const PAUSE_FACTOR = 10;
@@ -34,8 +35,9 @@ export class SeriesList {
     this.input = el('input', { type: 'search', value: words, placeholder: 'Search names and labels', 'aria-label': 'Search names and labels', spellcheck: 'false', oninput: () => this.search() });
     this.table = table(['Metric', 'Labels', 'Value', 'Age']);
     this.note = el('p', { class: 'quiet', role: 'status' });
+    this.failures = el('div', { class: 'scrape-failures' });
     this.root = el('section', { class: 'card padded series' },
-      el('div', { class: 'heading' }, el('h2', {}, 'Applications and exporters'), el('div', { class: 'filter' }, this.input)), this.table.root, this.note);
+      el('div', { class: 'heading' }, el('h2', {}, 'Applications and exporters'), el('div', { class: 'filter' }, this.input)), this.failures, this.table.root, this.note);
     this.load();
   }
 
@@ -55,6 +57,7 @@ export class SeriesList {
     try {
       await this.store.clocked;
       this.show(await get('api/last', { match: SERIES, search: asked, limit: ROWS }));
+      this.showFailures(await get('api/last', { match: TARGETS, search: '"error":', limit: ROWS }));
     } catch (error) {
       setText(this.note, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
     }
@@ -78,6 +81,16 @@ export class SeriesList {
     const newer = all.filter(({ topic, time }) => time > chosen.get(topic)?.time);
     newer.forEach((series) => chosen.set(series.topic, series));
     if (newer.length) this.changed(false);
+  }
+
+  /** Lists the scrape targets that are down, each with the reason. */
+  showFailures({ records }) {
+    const failed = records.map(({ payload }) => payload).filter((payload) => typeof payload?.error === 'string');
+    const texts = failed.map(({ labels, error }) => `${labels?.job} at ${labels?.instance}: ${error}`);
+    // Replacing unchanged text would clear the user's selection.
+    if (String(texts) === this.shownFailures) return;
+    this.shownFailures = String(texts);
+    this.failures.replaceChildren(...texts.map((text) => el('p', { class: 'none' }, badge('bad', 'Down'), ` ${text}`)));
   }
 
   row({ topic, title, labels }) {
