@@ -28,6 +28,7 @@ use aklight_common::clock::SystemClock;
 use aklight_common::logging::{LogArgs, LogFormat};
 use aklight_common::private;
 use aklight_common::settings::state_dir;
+use aklight_producer::apps::Given;
 use anyhow::Context;
 use clap::Args;
 
@@ -83,6 +84,10 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_SAMPLES", value_parser = clap::builder::FalseyValueParser::new(),
           action = clap::ArgAction::SetTrue)]
     samples: bool,
+    /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated
+    #[arg(long, env = "AKLIGHT_SCRAPE", value_name = "[JOB=]URL", value_delimiter = ',',
+          hide_env_values = true, value_parser = |text: &str| text.parse::<Given>().map(|_| text.to_owned()))]
+    scrape: Vec<String>,
     /// Also run a jobs server with this many workers; with 0 the server computes everything itself
     #[arg(long, env = "AKLIGHT_UP_WORKERS", value_name = "N",
           value_parser = clap::value_parser!(u8).range(..=WORKERS_MAX))]
@@ -154,11 +159,17 @@ fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
         command.push(format!("--spool-dir={}", in_dir(&format!("spool/{id}"))));
-        // Only the first producer measures containers. Both producers use the same container engine, so each
-        // container would otherwise be shown twice.
-        command.extend((id != "producer1").then(|| "--docker=off".to_owned()));
+        // Both producers run on this machine. Only the first one collects from containers and applications, because
+        // each of these would otherwise be counted twice.
+        let is_first = id == "producer1";
+        command.extend((!is_first).then(|| "--docker=off".to_owned()));
         command.extend(brokers.clone());
-        services.push(Service::new(id, STAGE_PRODUCERS, command));
+        let mut service = Service::new(id, STAGE_PRODUCERS, command);
+        // A URL may contain a password, so it is not put on the command line.
+        let scrape = (is_first && !args.scrape.is_empty()).then(|| args.scrape.join(","));
+        service.env.push(("AKLIGHT_SCRAPE", scrape));
+        service.env.extend((!is_first).then_some(("AKLIGHT_STATSD", None)));
+        services.push(service);
     }
     let mut command = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     command.push(format!("--offsets-dir={}", in_dir("offsets")));

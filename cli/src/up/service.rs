@@ -38,6 +38,8 @@ pub struct Service {
     pub stage: u8,
     /// The program that the process runs. `None` stands for `aklight` itself.
     pub program: Option<PathBuf>,
+    /// Changes to the inherited environment. A variable without a value is removed.
+    pub env: Vec<(&'static str, Option<String>)>,
     args: Vec<String>,
     running: Option<Running>,
     due_ms: Option<u64>,
@@ -61,7 +63,16 @@ impl Service {
     /// Creates a process that is not started yet.
     pub fn new(name: &str, stage: u8, args: Vec<String>) -> Self {
         let name = name.to_owned();
-        Self { name, stage, program: None, args, running: None, due_ms: None, failures: 0 }
+        Self {
+            name,
+            stage,
+            program: None,
+            env: Vec::new(),
+            args,
+            running: None,
+            due_ms: None,
+            failures: 0,
+        }
     }
 
     /// Adds arguments to the command line.
@@ -94,6 +105,12 @@ impl Service {
             }
             None => child::command(&self.args, Signal::SIGTERM),
         };
+        for (name, value) in &self.env {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
         let mut child = command
             // These variables are removed, because the user may have set them for another cluster.
             .env_remove("AKLIGHT_PEERS")
