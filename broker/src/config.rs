@@ -88,6 +88,10 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_HTTP_HOSTS", value_name = "NAME,…")]
     pub http_hosts: Option<String>,
 
+    /// How the command line tool is started for this broker, in the examples of the web UI
+    #[arg(long, env = "AKLIGHT_CLI_COMMAND", default_value = "aklight", value_name = "COMMAND")]
+    pub cli_command: String,
+
     /// Which names /metrics uses for container metrics
     #[arg(long, env = "AKLIGHT_METRIC_NAMES", value_enum, default_value_t, value_name = "NAMES")]
     pub metric_names: MetricNames,
@@ -229,6 +233,8 @@ pub struct HttpConfig {
     /// Additional host names under which this broker accepts HTTP requests: `--http-hosts`, and the host of
     /// `--public-url`.
     pub hosts: Vec<String>,
+    /// How the command line tool is started for this broker (`--cli-command`).
+    pub cli_command: String,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNames,
     /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
@@ -371,6 +377,7 @@ impl BrokerArgs {
             listen_http,
             http: HttpConfig {
                 hosts: self.hosts(),
+                cli_command: self.cli_command.clone(),
                 metric_names: self.metric_names,
                 series_max: self.max_series,
                 source_series_max: self.max_source_series,

@@ -1,7 +1,7 @@
 //! The web page at `/`. It consists of plain files that are part of the binary.
 //!
-//! The files need no build step and load nothing from other sites. Only `metrics.js` is generated here, from
-//! the table of metrics.
+//! The files need no build step and load nothing from other sites. Two are generated here: `metrics.js` from
+//! the table of metrics, and `settings.js` from the broker's settings.
 //!
 //! The page's security policy lets a browser run and load only what this broker serves. This matters because
 //! anyone who starts a container can put a script into its name. The policy prevents such a script from
@@ -13,10 +13,13 @@
 use std::sync::LazyLock;
 
 use aklight_common::metrics::Metric;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde_json::json;
 
+use super::Shared;
 use super::problem::Problem;
 
 pub(super) const HTML: &str = "text/html; charset=utf-8";
@@ -94,7 +97,11 @@ static METRICS: LazyLock<Vec<u8>> = LazyLock::new(|| {
     format!("export const METRICS = {};\n", table.unwrap_or_default()).into_bytes()
 });
 
-/// Returns all files except the page itself.
+/// The JavaScript module that exports the settings of this broker. It is not part of the [`version`], because the
+/// brokers of one cluster may have different settings.
+const SETTINGS: &str = "settings.js";
+
+/// Returns all files that are the same on every broker, except the page itself.
 fn assets() -> impl Iterator<Item = Asset> {
     let metrics = Asset { name: "metrics.js", kind: SCRIPT, bytes: &METRICS };
     ASSETS.into_iter().chain([metrics])
@@ -119,9 +126,14 @@ pub(super) async fn index(headers: HeaderMap) -> Response {
 #[utoipa::path(get, path = "/page/{name}", params(("name" = String, Path, example = "main.js")),
     responses((status = 200, description = "The file", body = String, content_type = "*/*")))]
 pub(super) async fn asset(
+    State(shared): State<Shared>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    if name == SETTINGS {
+        let script = format!("export const CLI = {};\n", json!(shared.config.cli_command));
+        return Ok(file_response(SCRIPT, script.into(), POLICY, &headers));
+    }
     Ok(assets().find(|asset| asset.name == name).ok_or_else(no_file)?.answer(POLICY, &headers))
 }
 
@@ -131,21 +143,26 @@ pub(super) fn no_file() -> Problem {
 
 impl Asset {
     pub(super) fn answer(&self, policy: &str, asked: &HeaderMap) -> Response {
-        let tag = format!("\"{:08x}-{}\"", crc32c::crc32c(self.bytes), self.bytes.len());
-        let known = asked.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
-        let is_known = known.is_some_and(|known| known.contains(&tag));
-        let headers = [
-            (header::CONTENT_TYPE, self.kind),
-            (header::CACHE_CONTROL, "no-cache"),
-            (header::ETAG, &tag),
-            (header::CONTENT_SECURITY_POLICY, policy),
-            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-            (header::REFERRER_POLICY, "no-referrer"),
-            (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
-        ];
-        if is_known {
-            return (StatusCode::NOT_MODIFIED, headers).into_response();
-        }
-        (headers, self.bytes).into_response()
+        file_response(self.kind, Bytes::from_static(self.bytes), policy, asked)
     }
+}
+
+/// Returns a file with its security headers, or status 304 if the request shows that the browser has it.
+fn file_response(kind: &str, bytes: Bytes, policy: &str, asked: &HeaderMap) -> Response {
+    let tag = format!("\"{:08x}-{}\"", crc32c::crc32c(&bytes), bytes.len());
+    let known = asked.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
+    let is_known = known.is_some_and(|known| known.contains(&tag));
+    let headers = [
+        (header::CONTENT_TYPE, kind),
+        (header::CACHE_CONTROL, "no-cache"),
+        (header::ETAG, &tag),
+        (header::CONTENT_SECURITY_POLICY, policy),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    ];
+    if is_known {
+        return (StatusCode::NOT_MODIFIED, headers).into_response();
+    }
+    (headers, bytes).into_response()
 }

@@ -8,6 +8,7 @@ import { badge, el, setText, table } from './dom.js';
 import { NONE, count, duration } from './format.js';
 import { fill, number } from './queues.js';
 import { isNumber } from './records.js';
+import { CLI } from './settings.js';
 
 const EVERY = 2000;
 // How long in milliseconds a server counts as present after its lease has passed. See `Lease::GRACE_MS`.
@@ -32,7 +33,7 @@ export class Jobs {
       el('h2', {}, 'No jobs yet'),
       el('p', { class: 'quiet' },
         'A job computes an answer from records or files, with SQL or with your own programs. A file describes it:'),
-      el('pre', {}, el('code', {}, 'aklight job run FILE.toml')),
+      el('pre', {}, el('code', {}, `${CLI} job run FILE.toml`)),
       el('p', { class: 'quiet' }, 'A server keeps jobs running, and shares their tasks among workers:'),
       el('pre', {}, el('code', {}, 'aklight-jobs server')));
     this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last answer', 'Error']);
@@ -77,7 +78,7 @@ export class Jobs {
     this.body.hidden = jobs.length === 0 && !lease;
     this.empty.hidden = !this.body.hidden;
     fill(this.jobs, this.jobsNote, jobs, (one) => job(one, isAbsent, this.store.now()),
-      'There is none yet. Start one with: aklight job run FILE.toml');
+      `There is none yet. Start one with: ${CLI} job run FILE.toml`);
     this.server.hidden = !lease;
     this.server.replaceChildren(badge('good', text(lease?.server)),
       el('span', { class: 'quiet' }, ` · running queries: ${count(lease?.queries)}`));
@@ -113,7 +114,7 @@ function job({ topic, payload }, hasNoServer, now) {
   const { state, stages, runs, rows, retries, dead, answer_ts: answered, error } = payload;
   const name = topic.split('/')[2];
   const isOrphan = state === 'running' && hasNoServer;
-  const hint = el('small', {}, el('code', {}, NAME.test(name) ? `aklight job dead ${name}` : 'aklight job dead'));
+  const hint = el('small', {}, el('code', {}, NAME.test(name) ? `${CLI} job dead ${name}` : `${CLI} job dead`));
   return el('tr', {}, el('th', { scope: 'row' }, name),
     el('td', {}, badge(isOrphan ? 'warn' : STATES.get(state), state),
       isOrphan ? el('small', {}, 'no server runs') : null),

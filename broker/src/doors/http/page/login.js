@@ -6,6 +6,7 @@
 import { pause, send } from './api.js';
 import { el } from './dom.js';
 import { field, form } from './forms.js';
+import { CLI } from './settings.js';
 
 const LINK = '#login=';
 // A link is tried once a second for five minutes, because it may be printed before the cluster has a leader.
@@ -71,7 +72,5 @@ export function loginForm(why) {
     form({ id: 'login', fields, button: 'Log in', submit, trouble: why }),
     el('h2', {}, 'No password?'),
     el('p', { class: 'quiet' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
-    el('pre', {}, el('code', {}, 'aklight login-link')),
-    el('p', { class: 'quiet' }, 'With compose:'),
-    el('pre', {}, el('code', {}, 'docker-compose exec broker1 aklight login-link')));
+    el('pre', {}, el('code', {}, `${CLI} login-link`)));
 }

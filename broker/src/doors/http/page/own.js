@@ -9,6 +9,7 @@ import { history } from './history.js';
 import { Limits, drawn } from './limits.js';
 import { isNumber, read } from './records.js';
 import { SERIES, SeriesList } from './series.js';
+import { CLI } from './settings.js';
 import { Span } from './span.js';
 
 // The interval in milliseconds at which topics and their history are loaded.
@@ -17,6 +18,20 @@ const EVERY = 10000;
 const CHARTS = 24;
 // The maximum number of patterns in one request.
 const PATTERNS = 16;
+
+/** Creates the card that says how to send metrics to this broker. */
+function instructions() {
+  const home = `${location.origin}${location.pathname}`.replace(/\/$/, '');
+  const step = (text, ...commands) => [el('p', { class: 'quiet' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
+  return el('section', { class: 'card padded' },
+    el('h2', {}, 'Send a number'),
+    ...(isClosed() ? step('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
+    ...step('Any script can send a number. Its chart appears here a moment later.', `curl ${isClosed() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${home}/metrics/shop/orders`),
+    ...step('An application that uses OpenTelemetry needs these variables:',
+      `export OTEL_EXPORTER_OTLP_ENDPOINT=${home} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,
+      isClosed() && 'export OTEL_EXPORTER_OTLP_HEADERS="Authorization=Bearer%20$KEY"'),
+    ...step('To scrape a Prometheus exporter, add it to AKLight’s environment (deploy/.env with Docker), and restart AKLight:', 'AKLIGHT_SCRAPE=NAME=URL'));
+}
 
 export class Own {
   constructor(store) {
@@ -27,16 +42,9 @@ export class Own {
     this.further = el('ul');
     // The history of a long span changes little with one sample.
     this.series = new SeriesList(store, (isByUser) => (isByUser || (this.span.isLive && !this.newest)) && this.load());
-    const home = `${location.origin}${location.pathname}`;
-    const address = `${home}metrics/shop/orders`;
     this.root = el('div', { class: 'stack-large' },
       el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.span.root), this.trouble, this.list, this.further, this.series.root,
-      el('section', { class: 'card padded' },
-        el('h2', {}, 'Send a number'),
-        el('p', { class: 'quiet' }, 'Any script can send a number. Its chart appears here a moment later.'),
-        el('pre', {}, el('code', {}, `curl ${isClosed() ? '--oauth2-bearer KEY ' : ''}-d 42 ${address}`)),
-        el('p', { class: 'quiet' }, 'An application that uses OpenTelemetry needs one variable, and a Prometheus exporter one flag.'),
-        el('pre', {}, el('code', {}, `OTEL_EXPORTER_OTLP_ENDPOINT=${home.replace(/\/$/, '')} ./my-app\naklight producer --scrape URL`))));
+      instructions());
     this.load();
     this.timer = setInterval(() => this.span.isFixed || this.newest || this.load(), EVERY);
   }

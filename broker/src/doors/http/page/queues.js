@@ -4,6 +4,7 @@ import { get } from './api.js';
 import { badge, el, setText, table } from './dom.js';
 import { NONE, bytes, count, duration } from './format.js';
 import { read } from './records.js';
+import { CLI } from './settings.js';
 
 const EVERY = 2000;
 // How long in milliseconds a worker's report is shown. See `common/src/worker.rs`.
@@ -24,9 +25,9 @@ export class Queues {
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No queues yet'),
       el('p', { class: 'quiet' }, 'A queue hands each message to one worker, and keeps it until the work is done. The first message creates the queue:'),
-      el('pre', {}, el('code', {}, "aklight queue send jobs 'resize 17.png'")),
+      el('pre', {}, el('code', {}, `${CLI} queue send jobs 'resize 17.png'`)),
       el('p', { class: 'quiet' }, 'A worker runs a command for each message, and repeats what fails:'),
-      el('pre', {}, el('code', {}, 'aklight work jobs -- ./resize.sh')));
+      el('pre', {}, el('code', {}, `${CLI} work jobs -- cat`)));
     this.queues = table(['Queue', ...Object.values(COUNTS), 'Oldest', 'Size']);
     this.workers = table(['Worker', 'Queue', 'Breaker', 'Running', 'Done', 'Failed', 'Last failure']);
     [this.queuesNote, this.workersNote] = [el('p', { class: 'quiet' }), el('p', { class: 'quiet' })];
@@ -67,7 +68,7 @@ export class Queues {
     this.body.hidden = queues.length + reports.length === 0;
     this.empty.hidden = !this.body.hidden;
     fill(this.queues, this.queuesNote, queues, (one) => queue(one, this.store.now()), 'No message has been sent yet.');
-    fill(this.workers, this.workersNote, reports, worker, refusal ?? 'None runs. Start one with: aklight work QUEUE -- COMMAND');
+    fill(this.workers, this.workersNote, reports, worker, refusal ?? `No workers running. Start one with: ${CLI} work QUEUE -- COMMAND`);
   }
 
   update() {}
