@@ -74,7 +74,7 @@ RUN apt-get update \
  && mkdir -p /app/data /app/offsets /app/spool /app/secret /app/keys/producer /app/keys/consumer \
       /app/keys/jobs-server /app/keys/jobs-worker \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
- && chmod g+w /app/spool /app/data
+ && chmod g+w /app/spool /app/data /app/keys/jobs-server
 COPY --from=build /src/target/dist/aklight /usr/local/bin/
 COPY docker/health /usr/local/bin/aklight-health
 # The licence of Swagger UI, which the program contains, requires this notice.
@@ -123,6 +123,8 @@ ENTRYPOINT ["aklight"]
 
 # A broker, a producer and a consumer in one container, for deploy/single.yml. The last target is the default one.
 FROM runtime AS aklight
+# `aklight job run` reads the job's file where the command runs.
+COPY examples/word-count/word-count.toml examples/word-count/
 ENV AKLIGHT_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070

@@ -1,10 +1,10 @@
 # AKLight in containers: three brokers, any one of which may fail, two producers, a consumer and, on
 # request, a container that triggers an alert.
 #
-#   docker-compose up --build                          all without a profile;  the last line is a login link
-#   docker-compose exec broker1 aklight login-link     another link; also `users`, `keys`, `topics`, `top`
-#   docker-compose logs -f consumer1                   watch the alerts
-#   AKLIGHT_SAMPLES=true docker-compose up             also log every sample
+#   docker-compose up --build -d                       all services without a profile
+#   docker-compose exec broker1 aklight login-link     a link to the web UI; also `users`, `keys`, `topics`, `top`
+#   docker-compose logs -f consumer1                   watch the samples and the alerts
+#   AKLIGHT_SAMPLES=false docker-compose up            log only alerts; the last line is then a login link
 #   docker-compose kill broker2                        no record is lost, and the cluster continues
 #   docker-compose --profile stress up -d stress1      a producer in a container of its own, and
 #   docker-compose exec stress1 ./stress cpu 30        load in that container
@@ -48,6 +48,7 @@ x-broker-environment: &broker-environment
   # use port 9092. Port 19092 is published, and names the published ports (AKLIGHT_KAFKA_ADVERTISE below).
   AKLIGHT_KAFKA_LISTEN: "0.0.0.0:9092,0.0.0.0:19092"
   AKLIGHT_MQTT_LISTEN: "0.0.0.0:1883"
+  AKLIGHT_CLI_COMMAND: docker compose exec broker1 aklight
   # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"
 
@@ -178,13 +179,14 @@ services:
     user: "0:10001"
     environment:
       <<: *producer-environment
+      AKLIGHT_ID: producer1
       # The resource use of containers is read from the machine's own files, which are mounted below.
       AKLIGHT_HOST_ROOT: /host
     volumes:
       - "producer1-spool:/app/spool"
       - "producer-key:/app/keys/producer:ro"
       - "/var/run/docker.sock:/var/run/docker.sock:ro"
-      # The producer takes the machine's name from this file.
+      # With this file the producer measures the host, not its own container.
       - "/etc/hostname:/host/etc/hostname:ro"
       - "/proc:/host/proc:ro"
       - "/sys/fs/cgroup:/host/sys/fs/cgroup:ro"
@@ -207,8 +209,9 @@ services:
       # The rules of config/demo.toml send alerts within seconds, for a demonstration. If this is empty, only the
       # built-in rules apply, which wait for minutes.
       AKLIGHT_RULES: "${AKLIGHT_RULES-/etc/aklight/demo.toml}"
-      # `true` logs every sample. The login link then scrolls out of sight.
-      AKLIGHT_SAMPLES: "${AKLIGHT_SAMPLES:-false}"
+      # Whether every sample is logged, or only alerts.
+      AKLIGHT_SAMPLES: "${AKLIGHT_SAMPLES:-true}"
+      AKLIGHT_PUBLIC_URL: *page
       # Alerts are sent by WhatsApp if these are set in the shell or in a file .env beside this one.
       TWILIO_ACCOUNT_SID: "${TWILIO_ACCOUNT_SID:-}"
       TWILIO_AUTH_TOKEN: "${TWILIO_AUTH_TOKEN:-}"
@@ -240,7 +243,7 @@ services:
   jobs-keys:
     <<: *command
     profiles: [jobs]
-    entrypoint: [aklight-jobs-keys]
+    entrypoint: [aklight-jobs-keys, jobs-server, jobs-worker]
     depends_on: [broker1, broker2, broker3]
     environment: { AKLIGHT_BROKERS: *brokers, AKLIGHT_CLUSTER_SECRET_FILE: *secret }
     volumes:

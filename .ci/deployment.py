@@ -14,8 +14,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 BASES = ["debian:bookworm-slim", "rust:1.95-slim-bookworm"]
-# The name of producer1, which is the name of this machine.
-HOST = Path("/etc/hostname").read_text().strip()
+# The producer that measures this host and its containers.
+HOST = "producer1"
 BROKERS = ["broker1", "broker2", "broker3"]
 # No optimization, because the tests store few records, and optimizing takes most of the time of a build.
 QUICK_BUILD = ["CARGO_PROFILE_DIST_OPT_LEVEL=0", "CARGO_PROFILE_DIST_LTO=off"]
@@ -222,7 +222,7 @@ class Deployment:
 
 def prebuilt_context(context, programs):
     """Fills a folder from which the images are built as usual, except that the first stage only copies the programs."""
-    for name in ("config", "docker"):
+    for name in ("config", "docker", "examples"):
         shutil.copytree(ROOT / name, context / name)
     for file in (ROOT / "docker-compose.yml", ROOT / "LICENSE", programs / "aklight", programs / "stress"):
         shutil.copy(file, context)

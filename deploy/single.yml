@@ -1,71 +1,87 @@
-# AKLight for one machine: one small container that measures the machine and its containers, keeps the history and
-# sends alerts.
+# AKLight for one host: one container that measures the host and its containers, keeps the history and sends alerts.
 #
-#   docker compose -f deploy/single.yml up -d --build        the page: http://localhost:7070
+#   touch deploy/.env && chmod 600 deploy/.env               the settings, a line `NAME=value` for each
+#   docker compose -f deploy/single.yml up -d --build        the web UI: http://localhost:7070
 #   docker exec aklight aklight login-link                   a link that logs you in there
 #   docker exec aklight aklight alerts test                  any command of AKLight
 #   docker logs -f aklight                                   alerts, and AKLight's own messages
 #
-# Settings are read from the file .env beside this one, a line `NAME=value` for each. Works with docker-compose 1.28 or
-# later and with `docker compose`.
+# COMPOSE_PROFILES=jobs in deploy/.env adds the server for SQL and jobs. base.yml has the rest of the definition.
+# Works with docker-compose 1.29 and with `docker compose`.
 services:
   aklight:
-    build: ..
-    image: aklight
+    extends: { file: base.yml, service: server }
     container_name: aklight
-    restart: unless-stopped
-    # Docker's own init passes signals on and takes care of processes without a parent.
-    init: true
     stop_grace_period: 30s
+    # The addresses in links and for Kafka clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
+    # them, because Compose 1.29 cannot use a variable in the default of another.
+    entrypoint:
+      - sh
+      - -c
+      - |
+        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-http://${AKLIGHT_ADDRESS:-localhost}:7070}"
+        export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
+        exec aklight "$$@"
+      - aklight
+    command: [serve]
+    environment:
+      AKLIGHT_CLI_COMMAND: "${AKLIGHT_CLI_COMMAND:-docker exec -i aklight aklight}"
+      AKLIGHT_KAFKA_LISTEN: "${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}"
+      AKLIGHT_MQTT_LISTEN: "${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}"
+    ports:
+      # Every client needs a key or a login. Only this host can connect all the same, because ports that an engine
+      # publishes bypass the host's firewall. For your phone, and for agents on other hosts, set AKLIGHT_ADDRESS to this
+      # host's address. If another program has the port of Kafka or MQTT, set AKLIGHT_KAFKA_PORT or AKLIGHT_MQTT_PORT.
+      - "${AKLIGHT_ADDRESS:-127.0.0.1}:7070:7070"
+      - "${AKLIGHT_ADDRESS:-127.0.0.1}:7000:7000"
+      - "${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}:9092"
+      - "${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}:1883"
+    volumes: ["data:/app/data"]
+
+  # Creates the key of the jobs server, and ends. It is root because the cluster's secret belongs to root.
+  jobs-keys:
+    profiles: [jobs]
+    build: { context: .., target: command }
+    entrypoint: [aklight-jobs-keys, jobs-server]
+    depends_on: [aklight]
+    user: "0:10001"
+    read_only: true
+    cap_drop: [ALL]
+    labels: { aklight.enable: "false" }
+    environment: { AKLIGHT_BROKERS: "aklight:7000", AKLIGHT_CLUSTER_SECRET_FILE: /app/data/data/cluster.secret }
+    volumes: ["data:/app/data:ro", "jobs-key:/app/keys/jobs-server"]
+
+  # Answers `aklight sql` and runs jobs. It has no workers, so it opens no port.
+  jobs:
+    profiles: [jobs]
+    build: { context: .., dockerfile: jobs/Dockerfile }
+    image: aklight-jobs
+    container_name: aklight-jobs
+    command: [server, --id=jobs1]
+    depends_on: { jobs-keys: { condition: service_completed_successfully } }
+    restart: unless-stopped
+    init: true
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # The engine's socket belongs to root and to a group whose number differs from machine to machine. AKLight sends
-    # only GET requests to it, but a process that can open it can control the whole machine. To run AKLight without
-    # the socket, remove the line with docker.sock below.
-    user: "0:10001"
     environment:
-      # The folder in which the machine's own files are mounted.
-      AKLIGHT_HOST_ROOT: /host
-      # How often the machine and its containers are measured. With 1s, AKLight takes 50 to 90 % more CPU and disk.
-      AKLIGHT_INTERVAL: "${AKLIGHT_INTERVAL:-2s}"
-      # Prometheus exporters, with commas between them: node=http://192.168.1.10:9100/metrics
-      AKLIGHT_SCRAPE:
-      # Where alerts are sent. `aklight alerts test` sends a test message.
-      AKLIGHT_WEBHOOK_URL: "${AKLIGHT_WEBHOOK_URL:-}"
-      AKLIGHT_WEBHOOK_TEMPLATE: "${AKLIGHT_WEBHOOK_TEMPLATE:-}"
-      AKLIGHT_SMTP_URL: "${AKLIGHT_SMTP_URL:-}"
-      AKLIGHT_SMTP_FROM: "${AKLIGHT_SMTP_FROM:-}"
-      AKLIGHT_SMTP_TO: "${AKLIGHT_SMTP_TO:-}"
-      TWILIO_ACCOUNT_SID: "${TWILIO_ACCOUNT_SID:-}"
-      TWILIO_AUTH_TOKEN: "${TWILIO_AUTH_TOKEN:-}"
-      TWILIO_FROM_NUMBER: "${TWILIO_FROM_NUMBER:-}"
-      TWILIO_TO_NUMBER: "${TWILIO_TO_NUMBER:-}"
-      TWILIO_CONTENT_SID: "${TWILIO_CONTENT_SID:-}"
-      # The address of the page in login links.
-      AKLIGHT_PUBLIC_URL: "http://${AKLIGHT_ADDRESS:-localhost}:7070"
-      # The address of the page, for a link in each message: http://192.168.1.10:7070
-      AKLIGHT_PAGE_URL: "${AKLIGHT_PAGE_URL:-}"
-      # A file with your own rules, in addition to the built-in ones: /etc/aklight/own/NAME for a file in the folder own/.
-      AKLIGHT_RULES: "${AKLIGHT_RULES:-}"
-      # How long records are kept, and how many bytes of them in each of two partitions.
-      AKLIGHT_RETENTION_HOURS: "${AKLIGHT_RETENTION_HOURS:-168}"
-      AKLIGHT_RETENTION_BYTES: "${AKLIGHT_RETENTION_BYTES:-4294967296}"
-    ports:
-      # Every client needs a key or a login. Only this machine can connect all the same, because ports that an engine
-      # publishes bypass the host's firewall. To open the page on your telephone, and for agents on other machines, set
-      # AKLIGHT_ADDRESS to this machine's address.
-      - "${AKLIGHT_ADDRESS:-127.0.0.1}:7070:7070"
-      - "${AKLIGHT_ADDRESS:-127.0.0.1}:7000:7000"
-    volumes:
-      - "data:/app/data"
-      - "./own:/etc/aklight/own:ro"
-      - "/var/run/docker.sock:/var/run/docker.sock:ro"
-      # The propagation mode `rslave` is needed, so that the container does not keep disks that the machine unmounts.
-      # Docker uses it by itself for a folder that contains its own data, if that is possible. If `rslave` is written
-      # here, the container does not start where it is not possible, as with Docker Desktop.
-      - "/:/host:ro"
+      AKLIGHT_BROKERS: "aklight:7000"
+      AKLIGHT_KEY_FILE: /app/key/key
+      AKLIGHT_CA: /app/key/ca.pem
+      AKLIGHT_PROGRAMS: /app/programs
+      # For tables and exports in S3.
+      AWS_ACCESS_KEY_ID:
+      AWS_SECRET_ACCESS_KEY:
+      AWS_REGION:
+      AWS_ENDPOINT_URL:
+    # AKLIGHT_PROGRAMS in deploy/.env names the directory of the programs that jobs may run.
+    volumes: ["jobs-key:/app/key:ro", "${AKLIGHT_PROGRAMS:-../examples/word-count}:/app/programs:ro"]
     logging: { driver: json-file, options: { max-size: 10m, max-file: "3" } }
+
+networks:
+  # Containers of other projects join this network to be scraped, or to send to http://aklight:7070.
+  default: { name: aklight }
 
 volumes:
   data: { name: aklight-data }
+  jobs-key: { name: aklight-jobs-key }
