@@ -83,7 +83,12 @@ fn every_command_that_is_shown_is_one() {
         for line in lines {
             let line = line.trim_start().trim_start_matches("sudo ");
             // Commands that run in a container or with cargo are checked too.
-            let ours = ["exec aklight aklight ", "cargo run --release -- "];
+            let ours = [
+                "exec aklight aklight ",
+                "exec broker1 aklight ",
+                "cargo run --release -- ",
+                "cargo run -- ",
+            ];
             let inner = ours.iter().find_map(|before| Some(line.split_once(before)?.1));
             let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else { continue };
             let words = words(command);

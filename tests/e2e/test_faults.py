@@ -1,0 +1,140 @@
+"""Breaks deploy/single.yml in five ways, one after another, and checks the notifications that reach a webhook.
+
+It uses the default timeouts, so it takes about twenty minutes, and is not a step of `.ci/run`. It needs root, a loop
+device, strace and iptables. With `pytest -s`, it prints every fault and every notification with its time.
+"""
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+from support import run, wait_for
+
+# The longest time from a fault to its notification, as docs/alerts.md promises.
+NOTIFICATION_TIMEOUT = 180
+# The load and the other containers of the machine that runs this test are not faults of AKLight.
+RULES = '[[rule]]\nname = "cpu-high"\nenabled = false\n'
+
+
+def report(text, when=None):
+    print(time.strftime("%H:%M:%S", time.gmtime(when)), text, flush=True)
+
+
+@pytest.fixture(scope="class")
+def disk(tmp_path_factory):
+    """A file system of 1 GiB for AKLight's data."""
+    directory = tmp_path_factory.mktemp("disk")
+    image, mount = directory / "image", directory / "mount"
+    mount.mkdir()
+    run("mkfs.ext4", "-q", "-m0", image, "1G")
+    run("mount", "-o", "loop", image, mount)
+    (mount / "lost+found").rmdir()
+    yield mount
+    run("umount", "--lazy", mount)
+    image.unlink()
+
+
+def pids(role):
+    """Returns the ids of the processes that run `aklight ROLE` in the container."""
+    rows = [line.split() for line in run("docker", "top", "aklight", "-o", "pid,args").splitlines()[1:]]
+    return [int(row[0]) for row in rows if row[2:3] == [role]]
+
+
+def is_ready():
+    return subprocess.run(["docker", "exec", "aklight", "aklight-health", "broker"], capture_output=True).returncode == 0
+
+
+@pytest.fixture(scope="class")
+def notifications(disk, server, receiver, compose):
+    """Starts AKLight. Returns a function that lists the notifications so far."""
+    (server.directory / "deploy/own/rules.toml").write_text(RULES)
+    settings = [
+        f"AKLIGHT_WEBHOOK_URL=ntfy+{receiver.url}/faults",
+        f"AKLIGHT_HEARTBEAT_URL={receiver.url}/heartbeat",
+        "AKLIGHT_RULES=/etc/aklight/own/rules.toml",
+        "AKLIGHT_INCLUDE=aklight",
+        "AKLIGHT_DISK_INCLUDE=/",
+    ]
+    (server.directory / "deploy/.env").write_text("\n".join(settings))
+    run("docker", "volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={disk}", "aklight-data")
+    server.run(f"{compose} -f deploy/single.yml up -d --build", timeout=900)
+    wait_for(lambda: receiver.texts("/heartbeat"))
+    yield lambda: receiver.texts("/faults")
+    for request in receiver.requests:
+        if request.path == "/faults":
+            report(request.text.replace("\n", " "), request.time)
+    run("docker", "rm", "--force", "aklight")
+    run("docker", "volume", "rm", "aklight-data")
+
+
+@contextlib.contextmanager
+def outage(name, notifications):
+    """Yields a function that says whether the outage was reported. After the block, waits for the recovery."""
+    wait_for(is_ready)
+    before = len(notifications())
+
+    def new(state):
+        return [text for text in notifications()[before:] if state in text and "alerting-down" in text]
+
+    def is_reported():
+        if not new("FIRING"):
+            return False
+        assert not is_ready()
+        assert subprocess.run(["docker", "exec", "aklight", "aklight", "doctor"], capture_output=True).returncode != 0
+        return True
+
+    report(f"fault: {name}")
+    yield is_reported
+    report("fault removed")
+    wait_for(lambda: new("RESOLVED"), NOTIFICATION_TIMEOUT)
+    assert (len(new("FIRING")), len(new("RESOLVED"))) == (1, 1)
+
+
+class TestFaults:
+    def test_the_broker_is_killed(self, notifications):
+        # `aklight serve` restarts the broker at once, so one kill is no outage.
+        def kill():
+            for pid in pids("broker"):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+        with outage("kill -9 of each broker process", notifications) as is_reported:
+            wait_for(lambda: kill() or is_reported(), NOTIFICATION_TIMEOUT)
+
+    def test_the_disk_is_full(self, notifications, disk):
+        with outage("full disk", notifications) as is_reported:
+            run("dd", "if=/dev/zero", f"of={disk}/filler", "bs=1M", check=False)
+            wait_for(is_reported, NOTIFICATION_TIMEOUT)
+            (disk / "filler").unlink()
+
+    def test_an_fsync_fails(self, notifications):
+        wait_for(is_ready)
+        (broker,) = pids("broker")
+        report("fault: EIO from fdatasync")
+        command = ["strace", "-f", f"-p{broker}", "-etrace=fdatasync", "-einject=fdatasync:error=EIO:when=1"]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as strace:
+            assert any("INJECTED" in line for line in strace.stderr)
+            strace.terminate()
+        wait_for(lambda: any("broker-disk-error" in text for text in notifications()), NOTIFICATION_TIMEOUT)
+        wait_for(is_ready)
+
+    def test_the_connection_of_the_consumer_is_paused(self, notifications):
+        iptables = ["nsenter", "--net", f"--target={pids('serve')[-1]}", "iptables"]
+        rule = ["INPUT", "-i", "lo", "-p", "tcp", "--dport", "7000", "-j", "DROP"]
+        with outage("packets to the broker are dropped", notifications) as is_reported:
+            run(*iptables, "-I", *rule)
+            wait_for(is_reported, NOTIFICATION_TIMEOUT)
+            run(*iptables, "-D", *rule)
+
+    def test_the_key_of_the_consumer_is_revoked(self, notifications, disk):
+        keys = ["docker", "exec", "aklight", "aklight", "keys"]
+        assert subprocess.run([*keys, "remove", "consumer"], capture_output=True).returncode == 1
+        with outage("the consumer's key is revoked", notifications) as is_reported:
+            # The broker would otherwise give the consumer its new key within seconds.
+            run("chattr", "-R", "+i", disk / "keys/consumer")
+            run(*keys, "renew", "consumer")
+            wait_for(is_reported, NOTIFICATION_TIMEOUT)
+            run("chattr", "-R", "-i", disk / "keys/consumer")
