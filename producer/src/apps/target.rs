@@ -58,7 +58,7 @@ impl Given {
     pub fn target(self, producer: &str) -> Target {
         let Self { job, url } = self;
         let host = url.host_str().unwrap_or_default();
-        let is_local = host == "localhost"
+        let is_local = matches!(host, "localhost" | "host.docker.internal")
             || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let port = url.port_or_known_default().unwrap_or_default();
         let instance = format!("{}:{port}", if is_local { producer } else { host });
@@ -121,6 +121,7 @@ mod tests {
             given("http://[::1]:1/m?a=b").as_deref(),
             Ok("http://[::1]:1/m?a=b exporter nas:1")
         );
+        assert!(given("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
         assert!(given("localhost:9100").is_err());
         let labelled = |label| {
             Target::of_container(label, [10, 0, 0, 2].into(), "shop", "web", "nas").map(shown)
