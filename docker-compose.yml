@@ -129,6 +129,8 @@ services:
       <<: *broker-environment
       AKLIGHT_NODE_ID: 1
       AKLIGHT_ADVERTISE: broker1
+      # This broker writes the keys `producer` and `consumer` into their volumes when they are renewed.
+      AKLIGHT_CLIENT_KEYS_DIR: /app/keys
       AKLIGHT_KAFKA_ADVERTISE: "broker1:9092,127.0.0.1:${BROKER1_KAFKA_PORT:-9092}"
       AKLIGHT_PUBLIC_URL: *page
     ports:
@@ -136,7 +138,11 @@ services:
       - "127.0.0.1:${BROKER1_HTTP_PORT:-7070}:7070" # the page, /metrics, /cluster
       - "127.0.0.1:${BROKER1_KAFKA_PORT:-9092}:19092" # Kafka
       - "127.0.0.1:${BROKER1_MQTT_PORT:-1883}:1883" # MQTT
-    volumes: ["broker1-data:/app/data", "cluster-secret:/app/secret:ro"]
+    volumes:
+      - "broker1-data:/app/data"
+      - "cluster-secret:/app/secret:ro"
+      - "producer-key:/app/keys/producer"
+      - "consumer-key:/app/keys/consumer"
 
   broker2:
     <<: *broker

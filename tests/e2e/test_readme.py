@@ -213,6 +213,11 @@ class TestCluster:
         processed = samples()
         assert len(processed) == len(set(processed))
 
+    def test_the_consumer_follows_a_renewed_key(self, cluster):
+        run("docker", "exec", container("broker1"), "aklight", "keys", "renew", "consumer")
+        run("docker", "restart", container("consumer1"))
+        wait_for_new_samples()
+
     def test_it_is_removed(self, readme, cluster):
         cluster.run(readme.next("down -v"))
         assert "aklight-e2e" not in run("docker", "volume", "ls", "-q")
