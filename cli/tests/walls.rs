@@ -296,7 +296,7 @@ fn rooms_import_one_way() {
     };
     // Every module that the doors do not share is a door, so a new door is checked without a change here.
     let of_doors = |room: &str| match room {
-        "framed" | "shared" | "unread" => Some(0),
+        "framed" | "permits" | "shared" | "unread" => Some(0),
         "mod" => None,
         _ => Some(1),
     };
