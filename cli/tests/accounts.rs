@@ -326,3 +326,42 @@ fn a_demonstration_can_be_closed() {
         said(&topics.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran")).contains("/cpu")
     );
 }
+
+#[test]
+fn a_restore_names_the_credentials_that_it_makes_valid_again() {
+    let mut machine = Machine::start("0.0.0.0", &[]);
+    for key in ["leaked", "renewed", "reduced", "untouched"] {
+        machine.says(&["keys", "add", key, "--role=admin"]);
+    }
+    for user in ["ada", "bob", "eve"] {
+        machine.with_input(&["users", "add", user, "--with-password"], "the first password\n");
+    }
+    assert_eq!(machine.log_in("bob", "the first password"), 200);
+    let file = machine.file("backup.tar.gz").display().to_string();
+    machine.says(&["backup", &file]);
+
+    machine.says(&["keys", "remove", "leaked"]);
+    machine.says(&["keys", "renew", "renewed"]);
+    machine.says(&["keys", "set", "reduced", "--role=viewer"]);
+    machine.with_input(&["users", "password", "ada"], "the second password\n");
+    machine.says(&["users", "logout", "bob"]);
+    machine.says(&["users", "remove", "eve"]);
+    machine.serve.signal(Signal::SIGTERM);
+    machine.serve.wait();
+
+    let restored = machine.says(&["restore", &file, "--replace"]);
+    let commands: Vec<_> =
+        restored.lines().filter_map(|line| Some(line.split_once(": aklight ")?.1)).collect();
+    let expected = [
+        "keys remove leaked",
+        "keys set reduced --role …",
+        "keys renew renewed",
+        "users password ada",
+        "users logout bob",
+        "users remove eve",
+    ];
+    assert_eq!(commands, expected, "{restored}");
+    // A new machine knows nothing about revocations.
+    let elsewhere = format!("--dir={}", machine.file("new").display());
+    assert!(machine.says(&["restore", &file, &elsewhere]).contains("keys remove untouched"));
+}

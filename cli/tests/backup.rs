@@ -191,3 +191,45 @@ fn the_folder_of_an_earlier_version_goes_on() {
         broker.end();
     }
 }
+
+#[test]
+fn a_damaged_record_is_named_and_all_others_are_restored() {
+    let home = tempfile::tempdir().expect("a folder");
+    let (dir, file) = (home.path().join("one"), home.path().join("backup.tar.gz"));
+    let (name, flag) = (file.display().to_string(), dir_flag(&dir));
+    let broker = Broker::start(&dir);
+    ["first", "second", "third"].iter().for_each(|line| broker.produce(line));
+    broker.end();
+    for partition in ["partition_0.log", "partition_1.log"] {
+        let segment = dir.join("data").join(partition).join("00000000000000000000.log");
+        let mut bytes = fs::read(&segment).expect("read");
+        if let Some(at) = bytes.windows(6).position(|bytes| bytes == b"second") {
+            bytes[at] ^= 1;
+            fs::write(&segment, bytes).expect("written");
+        }
+    }
+    for command in [&["backup", &name, &flag][..], &["restore", &name, &flag, "--replace"]] {
+        let output = run(command);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{errors}");
+        assert!(errors.contains("is damaged at byte") && errors.contains("offset 1 "), "{errors}");
+    }
+    let broker = Broker::start(&dir);
+    for (offset, value) in [("--offset=0", "first"), ("--offset=2", "third")] {
+        let fetched = stdout_of(&["fetch", "a/b", "--partition=0", offset, &broker.brokers]);
+        assert!(fetched.contains(value), "{fetched}");
+    }
+    broker.end();
+
+    // A corrupt archive is still refused. The checksum of gzip begins eight bytes before its end.
+    let mut bytes = fs::read(&file).expect("read");
+    let checksum = bytes.len() - 8;
+    bytes[checksum] ^= 1;
+    fs::write(&file, bytes).expect("written");
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
+
+    // A backup from which no broker starts replaces no data.
+    fs::write(dir.join("data/metadata.log/vote"), "damaged").expect("written");
+    assert!(stderr_of(&["backup", &name, &flag]).contains("vote is missing or damaged"));
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("into an empty folder"));
+}

@@ -393,7 +393,7 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 
 /// Replaces a small file, and returns when the new content is durable. After a crash, the file has either the old or
 /// the new content.
-fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let (path, beside) = (dir.join(name), dir.join(format!("{name}.new")));
     let file = disk.create(&beside)?;
     let mut at = 0;

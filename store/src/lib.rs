@@ -57,7 +57,7 @@ pub use partition::retained::RETAIN;
 pub use partition::sequences::GAPLESS;
 pub use partition::{Outcome, Placed};
 pub use queues::{Task, Tasks};
-pub use sessions::{ClientState, Holder, Will};
+pub use sessions::{ClientState, Holder, Will, read_accounts};
 pub use store::{Ending, PERMIT_BYTES, Store, permits};
 pub use telemetry::Telemetry;
 pub use writer::{Ticket, Writer};

@@ -3,7 +3,7 @@
 //! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the
 //! brokers' folders below `--dir`, and the state files of the consumers ([`folders`]). A broker that is
 //! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
-//! restored ([`unpack`]).
+//! restored ([`unpack`]). Both commands report damaged records and copy all others ([`inspection`]).
 //!
 //! The folder `spool/` holds the records that producers could not send yet. It is not part of the
 //! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
@@ -13,6 +13,7 @@
 //! the cluster. Users, their password hashes and the rights of keys are in the metadata, and are restored.
 
 mod folders;
+mod inspection;
 mod pack;
 mod unpack;
 
@@ -29,9 +30,14 @@ use anyhow::{Context, bail};
 use clap::Args;
 
 use self::pack::Packed;
+use self::unpack::Unpacked;
+use crate::verify::Findings;
 
 /// The file name that stands for standard input or output.
 const STREAM: &str = "-";
+
+/// The exit code of a backup or restore that has copied everything but damaged data. restic uses the same code.
+const EXIT_INCOMPLETE: u8 = 3;
 
 /// The arguments of `aklight backup`.
 #[derive(Debug, Args)]
@@ -85,7 +91,22 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
-    Ok(ExitCode::SUCCESS)
+    let inspection = inspection::inspect(dir, &folders::brokers(dir)?)
+        .context("the backup was written, but its records could not be checked")?;
+    Ok(report_damage(
+        &inspection.damage,
+        "The backup was written, but this data was already damaged. A restore brings back everything else:",
+    ))
+}
+
+/// Prints the damage under a heading, if there is any. Returns the exit code of the command.
+fn report_damage(damage: &Findings, heading: &str) -> ExitCode {
+    if damage.count() == 0 {
+        return ExitCode::SUCCESS;
+    }
+    anstream::eprintln!("{heading}");
+    damage.lines().for_each(|line| anstream::eprintln!("  {line}"));
+    ExitCode::from(EXIT_INCOMPLETE)
 }
 
 /// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
@@ -122,13 +143,13 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         let open = OpenOptions::new().read(true).open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
-    let checked = unpack::unpack(file, dir, args.replace)?;
+    let Unpacked { inspection, revivals } = unpack::unpack(file, dir, args.replace)?;
     let mut out = anstream::stdout();
     writeln!(
         out,
         "restored {} records in {} logs to {}: start AKLight again",
-        checked.records,
-        checked.logs,
+        inspection.records,
+        inspection.logs,
         dir.display()
     )?;
     let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
@@ -140,5 +161,21 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
              certificate (`aklight secret ca`) again."
         )?;
     }
-    Ok(ExitCode::SUCCESS)
+    if !revivals.is_empty() {
+        writeln!(
+            out,
+            "WARNING: users and keys are now as they were at the time of the backup. If you revoked any of the \
+             following since then, run its command as soon as AKLight has started:"
+        )?;
+        revivals.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
+    }
+    let heading = match inspection.has_damaged_state {
+        true => {
+            "This data is damaged in the backup. If the broker does not start, its error says what to do:"
+        }
+        false => {
+            "This data is damaged in the backup, and is missing. Everything else was restored:"
+        }
+    };
+    Ok(report_damage(&inspection.damage, heading))
 }

@@ -5,6 +5,7 @@
 //! rely on these votes and confirmations, so a restore is refused while another broker of the cluster
 //! runs.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -20,7 +21,7 @@ use nix::unistd::syncfs;
 use tar::Archive;
 
 use super::folders::{OFFSETS, brokers, identity, names};
-use crate::verify::{Findings, folders as checks};
+use super::inspection::{Inspection, accounts, inspect, revivals};
 
 /// The name of the temporary folder into which a backup is unpacked. It is created inside the target
 /// folder.
@@ -32,20 +33,21 @@ const REPLACED: &str = "replaced";
 /// How long the command waits for a connection to another broker of the cluster.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
-/// The size of a restored backup.
-#[derive(Debug, Default, Clone, Copy)]
+/// The contents of a restored backup.
+#[derive(Debug)]
 pub struct Unpacked {
-    /// The number of logs.
-    pub logs: u64,
-    /// The number of records in the logs.
-    pub records: u64,
+    /// The size of the logs, and their damage.
+    pub inspection: Inspection,
+    /// The credentials that the restore makes valid, each with the command that revokes it.
+    pub revivals: BTreeSet<String>,
 }
 
 /// Restores the backup into `dir`. If `replace` is set, the backup replaces the existing data.
 ///
 /// # Errors
-/// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, or when the backup is damaged or was
-/// made of a folder with another layout. Nothing is changed in these cases.
+/// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or was
+/// made of a folder with another layout, or when it would replace data and a broker may not start from it. Nothing
+/// is changed in these cases.
 pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpacked> {
     let unwritable = || format!("{} cannot be written", dir.display());
     fs::create_dir_all(dir).with_context(unwritable)?;
@@ -73,8 +75,15 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpa
             dir.display()
         );
     }
-    let unpacked = unpack_beside(file, &beside).and_then(|unpacked| {
+    let unpacked = unpack_beside(file, dir, &beside).and_then(|unpacked| {
         let new = brokers(&beside)?;
+        if !old.is_empty() && unpacked.inspection.has_damaged_state {
+            bail!(
+                "a broker may not start from this backup, so nothing was changed. To get its intact records, restore \
+                 it into an empty folder with --dir. The damage:\n{}",
+                unpacked.inspection.damage.lines().collect::<Vec<_>>().join("\n")
+            );
+        }
         if !old.is_empty() && old != new {
             bail!(
                 "the backup was made of a folder with another layout: {} holds {}, and the backup holds {}. Name a \
@@ -98,35 +107,37 @@ fn told(brokers: &[PathBuf]) -> String {
     folders.collect::<Vec<_>>().join(", ").replace("//", "/")
 }
 
-fn unpack_beside(file: impl Read, beside: &Path) -> anyhow::Result<Unpacked> {
+fn unpack_beside(file: impl Read, dir: &Path, beside: &Path) -> anyhow::Result<Unpacked> {
     if beside.exists() {
         fs::remove_dir_all(beside)
             .with_context(|| format!("{} cannot be removed", beside.display()))?;
     }
     fs::create_dir(beside).with_context(|| format!("{} cannot be created", beside.display()))?;
-    Archive::new(GzDecoder::new(file))
+    let mut archive = Archive::new(GzDecoder::new(file));
+    archive
         .unpack(beside)
+        // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt file from an intact
+        // copy of a damaged log.
+        .and_then(|()| io::copy(&mut archive.into_inner(), &mut io::sink()))
         .context("the backup cannot be unpacked; nothing was changed")?;
     let brokers = brokers(beside)?;
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
-    let mut unpacked = Unpacked::default();
-    let mut findings = Findings::default();
+    let mut unpacked =
+        Unpacked { inspection: inspect(beside, &brokers)?, revivals: BTreeSet::new() };
     for broker in &brokers {
         let folder = beside.join(broker);
         refuse_beside_others(&folder)?;
-        let checked = checks::check(&[folder], &mut findings)?;
-        unpacked.logs += checked.logs;
-        unpacked.records += checked.records;
+        match accounts(&folder) {
+            Ok(restored) => unpacked.revivals.extend(revivals(&restored, &dir.join(broker))),
+            Err(error) => {
+                unpacked.inspection.has_damaged_state = true;
+                unpacked.inspection.damage.add(format!("{error:#}"));
+            }
+        }
     }
-    if let Some(finding) = findings.lines().next() {
-        bail!(
-            "the backup is damaged, and nothing was changed: {finding} ({} findings)",
-            findings.count()
-        );
-    }
-    give_to_owner_of(beside.parent().unwrap_or(beside), beside)?;
+    give_to_owner_of(dir, beside)?;
     syncfs(File::open(beside)?).context("the backup cannot be written to the disk")?;
     Ok(unpacked)
 }

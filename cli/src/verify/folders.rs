@@ -75,7 +75,7 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<Checke
 }
 
 /// Returns the folders of logs in a directory, with their names.
-fn logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
+pub fn logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let unreadable = || format!("{} cannot be listed", dir.display());
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).with_context(unreadable)? {

@@ -49,7 +49,7 @@ pub use members::Members;
 pub use members::View;
 pub use peers::Peers;
 pub use role::Role;
-pub(crate) use state_machine::{end_of_snapshot, off_the_runtime};
+pub(crate) use state_machine::{end_of_snapshot, off_the_runtime, state_of_checkpoint};
 pub use transport::{
     Answers, Envelope, GroupId, Kind, Lane, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError,
     PeerHandler, PeerTransport, WIRE_VERSION,

@@ -461,6 +461,11 @@ fn split(checkpoint: &[u8]) -> io::Result<(CheckpointHead, &[u8])> {
     Ok((serde_json::from_slice(head)?, state))
 }
 
+/// Returns the part of a checkpoint that [`Machine::checkpoint`] wrote.
+pub(crate) fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
+    Ok(split(checkpoint)?.1)
+}
+
 fn nonsense() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is damaged")
 }

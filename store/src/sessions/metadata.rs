@@ -5,6 +5,7 @@
 //! consumer that was removed) changes nothing.
 
 mod listing;
+pub mod offline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

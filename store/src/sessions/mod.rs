@@ -32,6 +32,7 @@ pub use levels::{
     FORMAT_LEVEL, LEVEL_ACCOUNTS, LEVEL_FORGET, LEVEL_HEADERS, LEVEL_MACHINES, LEVEL_QUEUES,
     LEVEL_STATES,
 };
+pub use metadata::offline::read_accounts;
 pub use metadata::{BrokerInfo, MetaCommand, MetadataMachine, Standing};
 pub use states::{ClientState, Holder, STATES_BYTES_MAX, StateChange, Will};
 pub use topics::{Deleted, NOTES_MAX, TopicChange, TopicRegistry};

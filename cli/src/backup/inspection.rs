@@ -1,0 +1,75 @@
+//! Finds the damage in the folders of brokers, and the credentials that a restore makes valid again.
+//!
+//! A broker skips damaged records, so such damage does not prevent a backup or a restore. Both commands report it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aklight_auth::{AccountKind, Directory, Revival};
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_log::{ProblemKind, RealDisk};
+use anyhow::Context;
+
+use crate::verify::{Findings, folders::logs};
+
+/// The result of reading all logs of some brokers.
+#[derive(Debug, Default)]
+pub struct Inspection {
+    /// The number of logs.
+    pub logs: u64,
+    /// The number of intact records.
+    pub records: u64,
+    /// The damage. Paths are relative to the inspected folder.
+    pub damage: Findings,
+    /// Whether anything other than log entries is damaged. A broker may then refuse to start.
+    pub has_damaged_state: bool,
+}
+
+/// Reads all logs of the brokers, whose folders are relative to `dir`. The brokers may be running.
+pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<Inspection> {
+    use ProblemKind::{Damaged, LostEnd, Missing};
+    let mut inspection = Inspection::default();
+    for broker in brokers {
+        for (_, log) in logs(&dir.join(broker))? {
+            let verified = aklight_log::verify(&RealDisk, &log)?;
+            inspection.logs += 1;
+            inspection.records += verified.records;
+            for mut problem in verified.problems {
+                problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
+                inspection.has_damaged_state |=
+                    !matches!(problem.kind, Damaged | Missing | LostEnd);
+                inspection.damage.add(problem.to_string());
+            }
+        }
+    }
+    Ok(inspection)
+}
+
+/// Reads the accounts in the folder of a broker that is not running.
+pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
+    let log = broker.join("metadata.log");
+    aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
+        .context("the users and keys cannot be read from metadata.log")
+}
+
+/// Returns one line for each credential that is valid in `restored` and not in the broker's folder `replaced`, with
+/// the command that revokes it.
+pub fn revivals(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
+    // If the folder is new or damaged, nothing is known about revocations, and every account is listed.
+    let replaced = accounts(replaced).unwrap_or_default();
+    let revivals = restored.revivals(&replaced, SystemClock::new().wall_us() / 1_000_000);
+    let line = |(name, revival)| {
+        let (kind, what, command) = match revival {
+            Revival::Account(kind) => (kind, "exists", "remove"),
+            Revival::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
+            Revival::Password => (AccountKind::User, "has the earlier password", "password"),
+            Revival::Sessions => (AccountKind::User, "has earlier sessions or tokens", "logout"),
+            Revival::Permissions(kind) => (kind, "has the earlier permissions", "set"),
+        };
+        let kind = kind.name();
+        let flags = if matches!(revival, Revival::Permissions(_)) { " --role …" } else { "" };
+        format!("the {kind} {name} {what}: aklight {kind}s {command} {name}{flags}")
+    };
+    revivals.into_iter().map(line).collect()
+}
