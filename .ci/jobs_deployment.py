@@ -129,7 +129,7 @@ class Deployment:
         return found
 
     def produce(self, topic, lines, key=""):
-        self.aklight("produce", topic, key, feed="".join(f"{line}\n" for line in lines))
+        self.aklight("produce", topic, key, "-", feed="".join(f"{line}\n" for line in lines))
 
     def file(self, name, text):
         """Writes a file. It is executable if it is a script."""

@@ -13,8 +13,9 @@ use aklight_common::Topic;
 use aklight_common::client::Client;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::record::ExtrasBuf;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
+use nix::sys::stat::{SFlag, fstat};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -28,15 +29,18 @@ pub const BATCH_LINES_MAX: usize = 500;
 
 /// The arguments of `aklight produce`.
 #[derive(Debug, Args)]
+#[command(override_usage = "aklight produce [OPTIONS] <TOPIC> [[KEY] VALUE]")]
 pub struct ProduceArgs {
     /// The topic of the record, as in metrics/docker/web/cpu
     #[arg(value_parser = Topic::new)]
     topic: Topic,
-    /// The key, which selects the partition; if it is empty, the partitions are used in turn
-    #[arg(default_value = "")]
-    key: String,
-    /// The value of the record; if it is - or left out, each line of standard input becomes a record
-    value: Option<String>,
+    /// The value, or a key and the value. If the value is - or left out, each line of standard input becomes a
+    /// record. The key selects the partition; without one, the partitions are used in turn
+    #[arg(value_name = "KEY_OR_VALUE")]
+    first: Option<String>,
+    /// The value, if a key is given
+    #[arg(value_name = "VALUE")]
+    second: Option<String>,
     /// A header of the record; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
@@ -44,6 +48,34 @@ pub struct ProduceArgs {
     brokers: BrokerListArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+impl ProduceArgs {
+    /// Returns the key and the value. The value `-` stands for standard input.
+    fn record(&self) -> anyhow::Result<(&str, &str)> {
+        match (self.first.as_deref(), self.second.as_deref()) {
+            (Some(key), Some(value)) => Ok((key, value)),
+            (Some(value), None) if value != "-" => {
+                // A caller that pipes lines in and gives one argument may mean it as their key.
+                ensure!(
+                    !is_stdin_redirected(),
+                    "standard input is redirected, so the last argument could be a key or a value. Use `aklight \
+                     produce {0} '' VALUE` to store one value, or `aklight produce {0} KEY -` to store the input",
+                    self.topic
+                );
+                Ok(("", value))
+            }
+            _ => Ok(("", "-")),
+        }
+    }
+}
+
+/// Whether standard input is a pipe, a socket or a file with contents.
+fn is_stdin_redirected() -> bool {
+    fstat(std::io::stdin()).is_ok_and(|stat| {
+        let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
+        kind == SFlag::S_IFIFO || kind == SFlag::S_IFSOCK || stat.st_size > 0
+    })
 }
 
 /// Parses a record header that is written as `NAME=VALUE`.
@@ -55,11 +87,13 @@ pub fn header(text: &str) -> Result<(String, String), String> {
 
 /// Appends the records and prints their positions.
 pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
+    let (key, value) = args.record()?;
     block_on(async {
         let mut client = args.brokers.connect().await?;
-        let mut sender = Sender { args, output: Output::new(&args.output), sent: 0, refused: 0 };
-        match args.value.as_deref() {
-            None | Some("-") => {
+        let mut sender =
+            Sender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
+        match value {
+            "-" => {
                 let mut lines = stdin_lines()?;
                 let mut batch = Vec::new();
                 while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
@@ -67,9 +101,12 @@ pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
                     sender.send(&mut client, &batch).await?;
                 }
             }
-            Some(value) => sender.send(&mut client, &[value.as_bytes().to_vec()]).await?,
+            value => sender.send(&mut client, &[value.as_bytes().to_vec()]).await?,
         }
         client.quit().await?;
+        if sender.sent == 0 {
+            anstream::eprintln!("Standard input was empty, so no record was stored.");
+        }
         if sender.refused > 0 {
             bail!("{} of {} records were refused", sender.refused, sender.sent);
         }
@@ -79,6 +116,7 @@ pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
 
 struct Sender<'a> {
     args: &'a ProduceArgs,
+    key: &'a str,
     output: Output,
     sent: u64,
     refused: u64,
@@ -87,7 +125,7 @@ struct Sender<'a> {
 impl Sender<'_> {
     async fn send(&mut self, client: &mut Client, values: &[Vec<u8>]) -> anyhow::Result<()> {
         let topic = self.args.topic.as_str();
-        let key = self.args.key.as_bytes();
+        let key = self.key.as_bytes();
         let records: Vec<(&str, &[u8], &[u8])> =
             values.iter().map(|value| (topic, key, value.as_slice())).collect();
         let mut extras = ExtrasBuf::default();

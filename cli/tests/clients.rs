@@ -207,3 +207,16 @@ fn messages_are_sent_received_counted_and_moved() {
     queue(&["delete", "jobs"]);
     assert_eq!(run(&["queue", "stats", "jobs", to]).status.code(), Some(1));
 }
+
+#[test]
+fn a_single_argument_of_produce_is_the_value() {
+    let broker = broker();
+    stdout_of(&["produce", "notes/a", "hello", &broker.brokers]);
+    let mut piped = aklight(&["produce", "notes/a", "key", &broker.brokers]);
+    let piped = piped.stdin(Stdio::piped()).output().expect("ran");
+    assert!(!piped.status.success());
+    assert!(String::from_utf8_lossy(&piped.stderr).contains("produce notes/a KEY -"));
+    let fetched = stdout_of(&["fetch", "notes/a", "--output=json", &broker.brokers]);
+    let record: serde_json::Value = serde_json::from_str(&fetched).expect("one record");
+    assert_eq!(record["payload"], "hello");
+}
