@@ -1,4 +1,4 @@
-//! The settings of a server and of a worker.
+//! The settings of a server, of a worker, and of a process that runs one job.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -67,6 +67,14 @@ pub struct WorkerArgs {
     #[arg(long, env = "AKLIGHT_WORK_DIR", value_name = "DIR", hide_default_value = true,
           default_value_os_t = state_dir().join("jobs"))]
     pub work_dir: PathBuf,
+}
+
+/// The settings of `aklight-jobs beside`.
+#[derive(Debug, Args)]
+pub struct BesideArgs {
+    /// A further folder in which the stored definitions of tables may name files
+    #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = folder)]
+    pub files: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone)]

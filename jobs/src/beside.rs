@@ -1,17 +1,20 @@
 //! Runs one job for the command `aklight`, which has started this process because no jobs server is present.
 //!
 //! The process works for one user, with that user's login. So it may use all files, and the programs in the job's
-//! folder.
+//! folder. The job's definition comes only from the command, and never from a status in the log, which another account
+//! may have written.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
 use aklight_common::client::{ClientConfig, Pool};
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_common::jobs::{Handover, Job, Work};
+use aklight_common::jobs::{Handover, Job, Status, Work};
 use anyhow::{Context, Result, bail};
 use futures::TryStreamExt;
+use parking_lot::Mutex;
 
+use crate::args::BesideArgs;
 use crate::engine::{Engine, Files, Input, Query};
 use crate::log::Window;
 use crate::output;
@@ -20,19 +23,20 @@ use crate::runner::Runner;
 use crate::server::orders;
 
 /// Reads a job, as JSON, from standard input and runs it.
-pub async fn run() -> Result<()> {
+pub async fn run(args: BesideArgs) -> Result<()> {
     let handover = serde_json::from_reader(io::stdin().lock());
     let Handover { brokers, login, job, order } =
         handover.context("aklight and aklight-jobs must be of the same release")?;
     let pool = Pool::new(ClientConfig { login, ..ClientConfig::new(brokers, "jobs") });
-    let engine = Engine::new(pool, Files::All, Programs(Some(job.dir.clone())));
+    let files = Files::All(Arc::new(Mutex::new(args.files.into_iter().collect())));
+    let engine = Engine::new(pool, files, Programs(Some(job.dir.clone())));
     let Some((offset, action)) = order else { return answer(&engine, &job).await };
     let known = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
     let status = orders::apply(known.clone(), offset, action, job.clone());
     // `apply` returns `None` if a jobs server has already applied the order. The stored status is then used.
     let status =
         status.or(known.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
-    Runner::new(engine, status).run().await
+    Runner::new(engine, Status { job, ..status }, None).run().await
 }
 
 /// Writes the result of a query to standard output as it is computed.

@@ -1,4 +1,4 @@
-//! Decides whether a run that has failed is repeated.
+//! Turns errors into text for users, and decides whether a run that has failed is repeated.
 //!
 //! An error from a worker reaches the server only as text. So a temporary error is marked by words in its text, and the
 //! same rule applies to errors from this process.
@@ -44,4 +44,67 @@ pub fn text(error: &anyhow::Error) -> String {
 /// Whether the text of an error says that it is temporary.
 pub fn is_temporary(text: &str) -> bool {
     text.contains(TEMPORARY)
+}
+
+/// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in
+/// `Job failed …: Task failed due to …: DataFusionError(Execution("the message"))`.
+pub fn without_debug_format(error: &str) -> String {
+    let task = error.split_once("Task failed due to ").and_then(|(_, task)| task.split_once(": "));
+    // If several tasks have failed, each has a line.
+    task.map_or_else(
+        || error.to_owned(),
+        |(_, debug)| message_in(debug.lines().next().unwrap_or(debug)),
+    )
+}
+
+/// Returns the strings in the `Debug` form of an error. If it has none, returns the name of the innermost variant.
+fn message_in(debug: &str) -> String {
+    let (mut strings, mut chars) = (Vec::<String>::new(), debug.chars());
+    while chars.any(|next| next == '"') {
+        let mut string = String::new();
+        while let Some(next) = chars.next().filter(|next| *next != '"') {
+            string.extend(if next == '\\' { unescape(&mut chars) } else { Some(next) });
+        }
+        strings.extend((!string.is_empty()).then_some(string));
+    }
+    if !strings.is_empty() {
+        return strings.join(": ");
+    }
+    let variant = debug.split([',', ')']).next().and_then(|it| it.rsplit('(').next());
+    let words = variant.unwrap_or(debug).chars().flat_map(|letter| {
+        letter.is_uppercase().then_some(' ').into_iter().chain(letter.to_lowercase())
+    });
+    words.collect::<String>().trim().to_owned()
+}
+
+/// Reads the part of an escape sequence that follows the backslash.
+fn unescape(chars: &mut std::str::Chars<'_>) -> Option<char> {
+    match chars.next()? {
+        'n' => Some('\n'),
+        'r' => Some('\r'),
+        't' => Some('\t'),
+        'u' => {
+            let code: String = chars.skip(1).take_while(|digit| *digit != '}').collect();
+            char::from_u32(u32::from_str_radix(&code, 16).ok()?)
+        }
+        other => Some(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_a_task_is_shown_without_its_types() {
+        for (debug, expected) in [
+            (r#"DataFusionError(Shared(Execution("no \"map\"\u{301}")))"#, "no \"map\"\u{301}"),
+            (r#"DataFusionError(ArrowError(DivideByZero, Some("")))"#, "divide by zero"),
+            (r#"IoError(Os { code: 28, message: "No space" })"#, "No space"),
+        ] {
+            let task = format!("Task failed due to runtime execution error: {debug}\n");
+            let error = format!("Job failed due to stage 1 failed: {task}{task}");
+            assert_eq!(without_debug_format(&error), expected);
+        }
+    }
 }

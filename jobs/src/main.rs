@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`log`] | shows topics to the engine as files and tables |
 //! | [`engine`] | plans and runs SQL with DataFusion |
+//! | [`decode`] | reads CSV and JSON without changing a value |
 //! | [`programs`] | runs `map` and `reduce` |
 //! | [`workers`] | runs plans on other processes with Ballista |
 //! | [`worker`] | runs one worker process |
@@ -15,6 +16,7 @@
 
 mod args;
 mod beside;
+mod decode;
 mod engine;
 mod failure;
 mod log;
@@ -64,7 +66,7 @@ enum Command {
     ShopData(shop::ShopArgs),
     /// Read a job from standard input and run it; `aklight` starts this command
     #[command(hide = true)]
-    Beside,
+    Beside(args::BesideArgs),
 }
 
 fn main() -> ExitCode {
@@ -76,7 +78,7 @@ fn main() -> ExitCode {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }
     log.init_quiet();
-    let name = if matches!(command, Command::Beside) { "aklight" } else { "aklight-jobs" };
+    let name = if matches!(command, Command::Beside(_)) { "aklight" } else { "aklight-jobs" };
     run(command).map_or_else(
         |error| {
             let text = failure::text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
@@ -104,7 +106,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Worker(args) => main.block_on(worker::run(&args)),
         Command::ShopData(args) => shop::run(&args),
-        Command::Beside => main.block_on(beside::run()),
+        Command::Beside(args) => main.block_on(beside::run(args)),
     };
     main.shutdown_background();
     ended

@@ -2,7 +2,8 @@
 //!
 //! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with
 //! the right answer at once. Each job writes to its client's topic. At the end, that topic must hold each result row of
-//! the client's jobs exactly once, and no other rows.
+//! the client's jobs exactly once, and no other rows. A query or job during which two servers were killed fails, and
+//! the client repeats it.
 
 use std::cell::Cell;
 use std::fs;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use aklight_common::Pattern;
 use aklight_common::client::{ClientConfig, Pool};
+use aklight_common::jobs::Status;
 use aklight_common::settings::EXIT_DONE;
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
@@ -160,7 +162,7 @@ impl Run<'_> {
             let question = self.sales.question(&format!("{name}-{number}"), &mut rng);
             let (sql, began_ms) = (&question.sql, self.chaos.clock.monotonic_ms());
             if number % 2 == 1 {
-                let output = self.command(name, &["sql", sql]).await?;
+                let output = self.repeated(name, &["sql", sql], &["sql", sql]).await?;
                 let rows = output.lines().skip(1).map(str::to_owned).collect();
                 compare(rows, question.answer).with_context(|| format!("the answer to {sql}"))?;
             } else {
@@ -168,13 +170,24 @@ impl Run<'_> {
                     &file,
                     format!("sql = {sql:?}\ninto = {:?}\nformat = 'csv'", topic(name)),
                 )?;
-                self.command(name, &["job", "run", &file.to_string_lossy()]).await?;
+                let file = file.to_string_lossy();
+                self.repeated(name, &["job", "run", &file], &["job", "retry", &file]).await?;
                 published.extend(question.answer);
             }
             self.answers.update(|answers| answers + 1);
             self.longest_ms.update(|ms| ms.max(self.chaos.clock.monotonic_ms() - began_ms));
         }
         Ok(published)
+    }
+
+    /// Runs the command `first`, and then `retry` for as long as the job fails because its servers were killed.
+    async fn repeated(&self, name: &str, first: &[&str], retry: &[&str]) -> anyhow::Result<String> {
+        let mut result = self.command(name, first).await;
+        while result.as_ref().is_err_and(|error| error.to_string().contains(Status::SERVERS_DIED)) {
+            self.chaos.story.tell(&format!("{name} repeats a run during which two servers died"));
+            result = self.command(name, retry).await;
+        }
+        result
     }
 
     /// Runs `aklight` with these arguments, and returns its output. The output is also kept in the file `NAME.log`.

@@ -2,12 +2,15 @@
 //!
 //! A jobs server carries the order out. If no server is running, a child process ([`Beside`]) does so instead. Both may
 //! safely work at the same time, because only one commit of a run takes effect.
+//!
+//! The child process has the user's files, programs and login. So it runs only a job that the user has described, and
+//! never a definition from the log, which another account may have written.
 
 use std::process::Stdio;
 
 use aklight_common::client::{ClientConfig, Pool};
 use aklight_common::jobs::{Action, Handover, Job, JobState, Journal, Status};
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::program::{Beside, ProgramArgs};
@@ -17,6 +20,8 @@ use crate::output::printable;
 pub struct Jobs<'a> {
     /// Reads and writes the records about jobs, such as orders and statuses.
     pub journal: Journal,
+    /// Whether the job's definition was read from the log. Only a jobs server may then run it.
+    pub needs_server: bool,
     config: ClientConfig,
     program: &'a ProgramArgs,
 }
@@ -24,7 +29,8 @@ pub struct Jobs<'a> {
 impl<'a> Jobs<'a> {
     /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
-        Self { journal: Journal { pool: Pool::new(config.clone()) }, config, program }
+        let journal = Journal { pool: Pool::new(config.clone()) };
+        Self { journal, needs_server: false, config, program }
     }
 
     /// Starts a child process that runs a job. `order` names the order that the process must carry out, by its offset
@@ -43,6 +49,11 @@ impl<'a> Jobs<'a> {
     /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
     pub async fn carry_out(&self, action: Action, job: &Job) -> anyhow::Result<Option<Status>> {
         if self.journal.server().await?.is_none() {
+            ensure!(
+                !self.needs_server,
+                "no jobs server runs, and the job's definition in the log may come from another account. To run the \
+                 job with your own programs and files, name its file: aklight job retry FILE.toml"
+            );
             self.program.find()?;
         }
         let bar = ProgressBar::new(0).with_style(ProgressStyle::with_template(
@@ -104,15 +115,15 @@ impl<'a> Jobs<'a> {
         }
     }
 
-    /// Starts a child process that runs the job, because no jobs server is running. Returns `None` if `aklight-jobs` is
-    /// not found; the job then waits.
+    /// Starts a child process that runs the job, because no jobs server is running. Returns `None` if the job needs a
+    /// server or `aklight-jobs` is not found; the job then waits.
     fn stand_in(
         &self,
         job: &Job,
         order: (u64, Action),
         bar: &ProgressBar,
     ) -> anyhow::Result<Option<Beside>> {
-        if self.program.find().is_err() {
+        if self.needs_server || self.program.find().is_err() {
             bar.set_message("waiting for a jobs server");
             return Ok(None);
         }

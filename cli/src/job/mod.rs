@@ -10,10 +10,12 @@ pub mod program;
 pub mod sql;
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use aklight_common::jobs::{Action, Job, JobState, JournalError, Status, Target, unsettled};
+use aklight_common::jobs::{
+    Action, Job, JobState, JournalError, Status, Target, check_name, unsettled,
+};
 use aklight_common::settings::EXIT_INTERRUPTED;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
@@ -41,7 +43,7 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Show the jobs and the workers
+    /// Show the jobs, the unfinished queries and the workers
     Status {
         /// Show only this job
         name: Option<String>,
@@ -57,7 +59,8 @@ enum Command {
     },
     /// Process a job's dead letters again, or continue a job that has failed or was stopped
     Retry {
-        /// The job
+        /// The job's name, or its TOML file; without a jobs server, only the file is accepted
+        #[arg(value_name = "NAME|FILE")]
         name: String,
         #[command(flatten)]
         common: Common,
@@ -90,7 +93,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
     | Retry { common, .. }
     | Stop { common, .. }) = &args.command;
     block_on(async {
-        let jobs = Jobs::new(common.brokers.config().await?, &common.program);
+        let mut jobs = Jobs::new(common.brokers.config().await?, &common.program);
         let output = &mut Output::new(&common.output);
         match &args.command {
             Run { file, .. } => {
@@ -98,7 +101,11 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
                 return order(&jobs, Action::Run, &job, output).await;
             }
             Retry { name, .. } => {
-                let status = named(&jobs, name).await?;
+                jobs.needs_server = check_name(name).is_ok();
+                let status = match jobs.needs_server {
+                    true => named(&jobs, name).await?,
+                    false => described_by(&jobs, Path::new(name)).await?,
+                };
                 let is_unfinished = matches!(status.state, JobState::Failed | JobState::Stopped);
                 ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
                 return order(&jobs, Action::Retry, &status.job, output).await;
@@ -120,12 +127,9 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 /// If an earlier job has the same description, it is resumed in two cases: it is continuous, or it was interrupted
 /// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepared(jobs: &Jobs<'_>, job: Job) -> anyhow::Result<Job> {
-    let is_same = |Status { job: old, .. }: &Status| {
-        (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())
-            == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
-    };
     let journal = &jobs.journal;
-    let (old, ends) = (journal.jobs().await?.into_iter().find(is_same), journal.ends().await?);
+    let old = journal.jobs().await?.into_iter().find(|old| is_same(&old.job, &job));
+    let ends = journal.ends().await?;
     if let Some(old) = old
         && let Some(commit) = journal.last_commit(&old.job).await?
         && (job.every_ms.is_some() || commit.run > old.runs)
@@ -136,6 +140,26 @@ async fn prepared(jobs: &Jobs<'_>, job: Job) -> anyhow::Result<Job> {
         }
     }
     Ok(Job { ends, ..job })
+}
+
+/// Whether two jobs compute the same output for the same target.
+fn is_same(old: &Job, job: &Job) -> bool {
+    (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())
+        == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
+}
+
+/// Returns the status of the job that a file describes. Of the job's definition, only the id and the end of the input
+/// are taken from the log.
+async fn described_by(jobs: &Jobs<'_>, path: &Path) -> anyhow::Result<Status> {
+    let job = file::read(path)?;
+    let status = named(jobs, job.name.as_deref().unwrap_or_default()).await?;
+    ensure!(
+        is_same(&status.job, &job),
+        "the job in the log differs from {0}: start it again with `aklight job run {0}`",
+        path.display()
+    );
+    let job = Job { id: status.job.id.clone(), ends: status.job.ends.clone(), ..job };
+    Ok(Status { job, ..status })
 }
 
 async fn order(
@@ -182,18 +206,24 @@ async fn chosen(jobs: &Jobs<'_>, name: Option<&str>) -> anyhow::Result<Vec<Statu
 
 async fn show(jobs: &Jobs<'_>, name: Option<&str>, output: &mut Output) -> anyhow::Result<()> {
     let (all, server) = (chosen(jobs, name).await?, jobs.journal.server().await?);
+    let mut queries = if name.is_none() { jobs.journal.queries().await? } else { Vec::new() };
+    queries.retain(|query| {
+        let has_crashed =
+            query.error.as_ref().is_some_and(|it| it.starts_with(Status::SERVERS_DIED));
+        query.state == JobState::Running || has_crashed
+    });
     let row = |status: &Status| {
         let (done, tasks) = status.progress();
         let answered = status.answer_ts.and_then(zoned).map(|it| it.strftime("%F %T").to_string());
         let counts = [status.runs, status.rows, status.retries, status.dead].map(|n| n.to_string());
-        let name = status.job.name.clone().unwrap_or_default();
+        let name = status.job.name.as_ref().unwrap_or(&status.job.id).clone();
         let cells = [name, status.state.as_str().to_owned(), format!("{done}/{tasks}")];
         let ending = [answered, status.error.clone()].map(Option::unwrap_or_default);
         cells.iter().chain(&counts).chain(&ending).map(|it| printable(it.as_bytes())).collect()
     };
     let header = ["JOB", "STATE", "TASKS", "RUNS", "ROWS", "RETRIES", "DEAD", "ANSWERED", "ERROR"];
-    let json = json!({"jobs": all, "server": server});
-    output.table(&header, &all.iter().map(row).collect::<Vec<_>>(), &json)?;
+    let json = json!({"jobs": all, "queries": queries, "server": server});
+    output.table(&header, &all.iter().chain(&queries).map(row).collect::<Vec<_>>(), &json)?;
     if output.format() == Format::Json {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use aklight_common::jobs::Handover;
@@ -39,11 +39,24 @@ impl ProgramArgs {
         });
         let path = std::env::var_os("PATH").unwrap_or_default();
         let mut files = near.chain(std::env::split_paths(&path)).map(|dir| dir.join(NAME));
-        files.find(|file| file.is_file()).context(
-            "SQL and jobs need the program aklight-jobs, which is not beside this program or in PATH. \
-             Install it with `cargo install --locked --path jobs` in AKLight's source tree, or name it with \
-             --jobs-program",
-        )
+        files.find(|file| file.is_file()).with_context(|| {
+            // Docker and Podman create these files.
+            let markers = ["/.dockerenv", "/run/.containerenv"];
+            let advice = match markers.iter().any(|marker| Path::new(marker).exists()) {
+                true => {
+                    "This container does not include it. Start a jobs server with the Compose profile `jobs`: add \
+                     `--profile jobs` before `up` in your `docker compose` command. Or name the program with \
+                     --jobs-program"
+                }
+                false => {
+                    "Install it with `cargo install --locked --path jobs` in AKLight's source tree, or name it with \
+                     --jobs-program"
+                }
+            };
+            format!(
+                "SQL and jobs need a jobs server, or the program aklight-jobs beside this program or in PATH. {advice}"
+            )
+        })
     }
 }
 

@@ -3,6 +3,8 @@
 //! The functions that return several records skip those that cannot be decoded. Any client with write access can store
 //! such a record, and one bad record must not stop all jobs.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,6 +22,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// How long a feed waits for a record in one request, in milliseconds.
 const FEED_WAIT_MS: u64 = 1_000;
+
+/// How far back orders and queries are looked for, in milliseconds.
+const RECENT_MS: u64 = 24 * 3_600_000;
 
 /// The partition and the offset of a record.
 pub type Position = (u32, u64);
@@ -91,6 +96,26 @@ impl Journal {
     /// Returns the status of each named job.
     pub async fn jobs(&self) -> Result<Vec<Status>> {
         Ok(self.newest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
+    }
+
+    /// Returns the position at which the last 24 hours begin in a partition.
+    pub async fn recent(&self, partition: u32) -> Result<Position> {
+        let offsets = self.pool.since(self.pool.time_ms().await?.saturating_sub(RECENT_MS)).await?;
+        Ok((partition, offsets.get(partition as usize).map_or(0, |offset| offset.0)))
+    }
+
+    /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
+    pub async fn queries(&self) -> Result<Vec<Status>> {
+        let Some(newest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
+            return Ok(Vec::new());
+        };
+        let mut feed = self.feed(STATUS, self.recent(newest.partition.0).await?);
+        let statuses = feed.until::<Status>(newest.offset.next().0).await?;
+        let by_id: BTreeMap<_, _> =
+            statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
+        let mut queries: Vec<_> = by_id.into_values().collect();
+        queries.sort_by_key(|query| query.order);
+        Ok(queries)
     }
 
     /// Returns the commits of a named job.

@@ -154,9 +154,16 @@ pub struct Status {
     pub stages: Vec<Stage>,
     /// Why the job has failed, or why its run is being repeated.
     pub error: Option<String>,
+    /// The server processes ([`Lease::instance`]) that have begun the present run and have not ended it. A server
+    /// that takes over learns from this list how many servers have died during the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attempted_by: Vec<String>,
 }
 
 impl Status {
+    /// The beginning of the error of a job or query during which two servers have died.
+    pub const SERVERS_DIED: &str = "a jobs server has died twice during this run";
+
     /// Returns the status of a job that has not run yet.
     #[must_use]
     pub const fn new(job: Job, order: u64) -> Self {
@@ -174,6 +181,7 @@ impl Status {
             retries: 0,
             stages: Vec::new(),
             error: None,
+            attempted_by: Vec::new(),
         }
     }
 

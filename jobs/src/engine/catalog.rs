@@ -17,10 +17,12 @@ use datafusion::arrow::json::reader::infer_json_schema_from_iterator;
 use datafusion::catalog::{TableProvider, TableProviderFactory};
 use datafusion::common::{DFSchema, TableReference};
 use datafusion::config::{ConfigField, CsvOptions};
+use datafusion::datasource::listing::ListingTable;
 use datafusion::datasource::listing_table_factory::ListingTableFactory;
 use datafusion::logical_expr::CreateExternalTable;
 use serde::{Deserialize, Serialize};
 
+use super::inference;
 use super::session::Session;
 use crate::log::{Encoding, TopicTable, builtin};
 
@@ -36,6 +38,9 @@ struct Definition {
     format: String,
     /// The name and the Arrow type of each column. The list is empty if the columns are inferred from the files.
     columns: Vec<(String, String)>,
+    /// Whether the columns were inferred from the records of topics.
+    #[serde(default)]
+    is_inferred: bool,
     partitioned_by: Vec<String>,
     options: BTreeMap<String, String>,
 }
@@ -81,11 +86,38 @@ impl Session {
                 let format = format!("{format:?}").to_uppercase();
                 Definition { location, format, ..Definition::default() }
             }
-            _ => self.definition(name).await?.with_context(|| {
-                format!("the table {name} does not exist: `aklight sql \"show tables\"` lists the tables")
-            })?,
+            _ => {
+                let mut definition = self.definition(name).await?.with_context(|| {
+                    format!("the table {name} does not exist: `aklight sql \"show tables\"` lists the tables")
+                })?;
+                match definition.pattern() {
+                    Some(pattern) if definition.is_inferred => {
+                        self.widen(&mut definition.columns, pattern?).await?;
+                    }
+                    Some(_) => {}
+                    None => self.engine.files.check_named(&self.dir, &definition.location)?,
+                }
+                definition
+            }
         };
         self.provider(&definition).await
+    }
+
+    /// Changes inferred integer columns to floating point if fractions have arrived since the table was created.
+    /// JavaScript writes 10.0 as 10, so the first records of a column of prices may all look like integers.
+    async fn widen(&self, columns: &mut [(String, String)], pattern: Pattern) -> Result<()> {
+        let (integer, float) = (DataType::Int64.to_string(), DataType::Float64.to_string());
+        if columns.iter().all(|(_, kind)| *kind != integer) {
+            return Ok(());
+        }
+        let objects = self.sample(pattern).await?;
+        for (name, kind) in columns.iter_mut().filter(|(_, kind)| *kind == integer) {
+            let mut numbers = objects.iter().filter_map(|object| object[name.as_str()].as_f64());
+            if numbers.any(|number| number.fract() != 0.0) {
+                kind.clone_from(&float);
+            }
+        }
+        Ok(())
     }
 
     async fn definition(&self, name: &str) -> Result<Option<Definition>> {
@@ -106,7 +138,14 @@ impl Session {
             command.options.extend(definition.options.clone());
             let table = ListingTableFactory::new().create(&self.context.state(), &command).await?;
             ensure!(!table.schema().fields().is_empty(), "{} has no files", definition.location);
-            return Ok(table);
+            let is_text = matches!(definition.format.as_str(), "CSV" | "JSON");
+            return match table.downcast_ref::<ListingTable>() {
+                Some(table) if is_text && definition.columns.is_empty() => {
+                    inference::with_text_columns(&self.context, table, definition.format == "CSV")
+                        .await
+                }
+                _ => Ok(table),
+            };
         };
         let encoding = match definition.format.as_str() {
             "JSON" if definition.options.is_empty() => Encoding::Json,
@@ -149,6 +188,7 @@ impl Session {
             location: if is_topic { location.clone() } else { self.locate(location)? },
             format: command.file_type.to_uppercase(),
             columns: columns_of(command.schema.as_arrow()),
+            is_inferred: false,
             partitioned_by: command.table_partition_cols.clone(),
             options: command.options.clone().into_iter().collect(),
         };
@@ -158,10 +198,25 @@ impl Session {
                 "name the columns, as in: {name} (id INT, text VARCHAR)"
             );
             definition.columns = self.derive_columns(pattern?).await?;
+            definition.is_inferred = true;
         }
         self.provider(&definition).await?;
+        if matches!(definition.format.as_str(), "PARQUET" | "ARROW")
+            && !definition.columns.is_empty()
+        {
+            let undeclared = Definition { columns: Vec::new(), ..definition.clone() };
+            // A table may be declared before its files exist.
+            if let Ok(files) = self.provider(&undeclared).await {
+                inference::check_declared(&definition.schema()?, &files.schema())?;
+            }
+        }
+        // Earlier releases did not store `is_inferred`.
+        let is_same = |known: &Definition| {
+            definition == Definition { is_inferred: definition.is_inferred, ..known.clone() }
+                && (definition.is_inferred || !known.is_inferred)
+        };
         match self.definition(&name).await? {
-            Some(known) if known == definition || command.if_not_exists => return Ok(()),
+            Some(known) if is_same(&known) || command.if_not_exists => return Ok(()),
             Some(_) if !command.or_replace => {
                 bail!("the table {name} exists: use CREATE OR REPLACE EXTERNAL TABLE")
             }
@@ -171,7 +226,8 @@ impl Session {
         Ok(())
     }
 
-    async fn derive_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
+    /// Returns the JSON objects among the first records of each partition.
+    async fn sample(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
         for (id, offsets) in (0..).zip(self.snapshot.offsets(false).await?) {
             let (offset, partition) = (Offset(offsets.start), Some(PartitionId(id)));
@@ -181,6 +237,11 @@ impl Session {
             let values = records.iter().filter_map(|it| serde_json::from_slice(&it.payload).ok());
             objects.extend(values.filter(serde_json::Value::is_object));
         }
+        Ok(objects)
+    }
+
+    async fn derive_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
+        let objects = self.sample(pattern.clone()).await?;
         ensure!(!objects.is_empty(), "{pattern} has no JSON objects yet: name the columns");
         Ok(columns_of(&infer_json_schema_from_iterator(objects.into_iter().map(Ok))?))
     }

@@ -2,8 +2,11 @@
 //!
 //! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
 //! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
+//! [`limits`] refuses SQL that would overflow the stack, and [`inference`] corrects the inferred types of files.
 
 pub mod catalog;
+mod inference;
+mod limits;
 mod session;
 mod stores;
 mod verify;
@@ -30,6 +33,7 @@ use datafusion::physical_plan::memory::MemoryStream;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement;
 
+use crate::decode::with_exact_scans;
 use crate::log::{LogStore, Snapshot, Window, builtin};
 use crate::programs::Programs;
 use crate::progress::Progress;
@@ -202,7 +206,10 @@ impl Engine {
             }
             SubmitPlan::Physical(plan) => plan,
         };
-        Ok(datafusion::physical_plan::execute_stream(plan, session.context.task_ctx())?)
+        Ok(datafusion::physical_plan::execute_stream(
+            with_exact_scans(plan)?,
+            session.context.task_ctx(),
+        )?)
     }
 }
 

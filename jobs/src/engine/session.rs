@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::catalog::TableProvider;
 use datafusion::common::TableReference;
@@ -17,7 +17,7 @@ use datafusion::sql::parser::{DFParser, Statement};
 use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 
-use super::Engine;
+use super::{Engine, limits};
 use crate::log::{Snapshot, TopicTable};
 
 /// The tables, functions and settings of one run.
@@ -32,7 +32,9 @@ pub struct Session {
 
 /// Parses SQL. Returns all statements but the last, and the last one. A text without a statement is an error.
 pub fn parse(sql: &str) -> Result<(Vec<Statement>, Statement)> {
+    limits::check_text(sql)?;
     let mut statements = Vec::from(DFParser::parse_sql(sql)?);
+    statements.iter().try_for_each(limits::check_statement)?;
     let last = statements.pop().context("the query is empty")?;
     Ok((statements, last))
 }
@@ -151,7 +153,12 @@ impl Session {
     /// Returns the schema of a list of columns such as `id INT, n BIGINT`.
     pub async fn schema_of(&self, columns: &str) -> Result<SchemaRef> {
         let sql = format!("CREATE EXTERNAL TABLE t ({columns}) STORED AS CSV LOCATION '.'");
-        match self.context.state().create_logical_plan(&sql).await {
+        let plan = async {
+            let (earlier, statement) = parse(&sql)?;
+            ensure!(earlier.is_empty(), "more than one statement");
+            Ok(self.context.state().statement_to_plan(statement).await?)
+        };
+        match plan.await {
             Ok(LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it))) => {
                 Ok(it.schema.inner().clone())
             }

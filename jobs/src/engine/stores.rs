@@ -57,8 +57,8 @@ fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
 /// The local files that jobs may use.
 #[derive(Debug, Clone)]
 pub enum Files {
-    /// All files, because the process works for the user who started it.
-    All,
+    /// All files, because the process works for the user who started it. Holds the paths that the user has named.
+    All(Arc<Mutex<Vec<PathBuf>>>),
     /// The files in one folder. The folder's path is canonical.
     Within(PathBuf),
     /// No file.
@@ -66,6 +66,23 @@ pub enum Files {
 }
 
 impl Files {
+    /// Checks the location in the stored definition of a table. Another account may have written that definition, so a
+    /// process that works for a user reads it only within `dir`, or within a path that the user has named.
+    pub fn check_named(&self, dir: &Path, location: &str) -> Result<()> {
+        let Self::All(named) = self else { return Ok(()) };
+        let path = resolved(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
+        let dir = resolved(dir);
+        let is_named = dir.parent().is_some() && path.starts_with(&dir)
+            || named.lock().iter().any(|named| path.starts_with(named));
+        ensure!(
+            is_named || location.starts_with("s3://"),
+            "the table's definition in the log names {location}, which is outside {}. To allow that, set \
+             AKLIGHT_FILES to a folder that contains it",
+            dir.display()
+        );
+        Ok(())
+    }
+
     /// Checks a location that a job names. Returns it as a URL or an absolute path. A relative path starts at `dir`.
     pub fn locate(&self, dir: &Path, location: &str) -> Result<String> {
         if location.starts_with("s3://") {
@@ -83,7 +100,13 @@ impl Files {
             Self::Denied => bail!(
                 "the jobs server uses no local files: start it with --files DIR, or use `aklight sql --local`"
             ),
-            _ => {}
+            Self::All(named) => {
+                let mut named = named.lock();
+                if !named.contains(&path) {
+                    named.push(path.clone());
+                }
+            }
+            Self::Within(_) => {}
         }
         let path = path.to_str().context("a path must be UTF-8")?;
         // A final slash is kept, because it tells DataFusion that the path is a folder.

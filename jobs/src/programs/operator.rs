@@ -27,6 +27,7 @@ use url::Url;
 
 use super::process::{Program, Programs};
 use super::{Note, Role, halving, key_of};
+use crate::decode::with_exact_scans;
 use crate::failure;
 
 /// A task passes about this many bytes of input to one process of the program, and then starts another process. The
@@ -260,7 +261,10 @@ impl PhysicalExtensionCodec for Codec {
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> PlanResult<Arc<dyn ExecutionPlan>> {
         let (Some(step), [input]) = (bytes.strip_prefix(MARK), inputs) else {
-            return self.others.try_decode(bytes, inputs, context, converter);
+            // The root of every task is one of Ballista's operators, so all scans of a worker pass through here.
+            let inputs =
+                inputs.iter().cloned().map(with_exact_scans).collect::<PlanResult<Vec<_>>>()?;
+            return self.others.try_decode(bytes, &inputs, context, converter);
         };
         let step = serde_json::from_slice(step).map_err(|error| failed(error.into()))?;
         Ok(ProgramExec::over(input.clone(), step, self.programs.clone()))

@@ -106,9 +106,14 @@ fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     ensure!(has == needs, "the query has {has} columns, but last has {needs}");
     let exactly = CastOptions { safe: false, ..CastOptions::default() };
     let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
-        let converted = cast_with_options(column, field.data_type(), &exactly);
-        converted
-            .with_context(|| format!("the result does not fit the column {} of last", field.name()))
+        let mismatch = || format!("the result does not fit the column {} of last", field.name());
+        let converted =
+            cast_with_options(column, field.data_type(), &exactly).with_context(mismatch)?;
+        if field.data_type().is_integer() && column.data_type().is_numeric() {
+            let restored = cast_with_options(&converted, column.data_type(), &exactly)?;
+            ensure!(restored.to_data() == column.to_data(), "{}: it has a fraction", mismatch());
+        }
+        Ok(converted)
     });
     Ok(RecordBatch::try_new(schema.clone(), columns.collect::<Result<_>>()?)?)
 }

@@ -11,6 +11,9 @@
 //! | after the commit | publishes the same staged rows under the same sequences |
 //!
 //! Two processes may run a job at the same time. Both then continue from the commit that was stored first.
+//!
+//! A run may be what kills its server. So a server enters itself in the job's status before each run, and removes the
+//! entry afterwards. A server that finds the entries of two others fails the job.
 
 mod compute;
 
@@ -28,7 +31,7 @@ use datafusion::datasource::listing::ListingTableUrl;
 use futures::FutureExt;
 use object_store::ObjectStoreExt;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::engine::{self, Engine, Input};
 use crate::log::Window;
@@ -53,18 +56,37 @@ const ROW_BYTES_MAX: usize = LINE_BYTES_MAX / 2 - 1_024;
 /// The maximum length of the error in a status, in characters.
 const ERROR_CHARS_MAX: usize = 4_000;
 
+/// A job fails when this many servers have died during one run. [`Status::SERVERS_DIED`] names the number.
+const CRASHES_MAX: usize = 2;
+
+/// How long a run that is repeated after a crash waits for other such runs. The limit keeps a long run from delaying
+/// continuous jobs for long.
+const ISOLATION_WAIT: Duration = Duration::from_secs(10);
+
+/// The server process in which a job runs.
+#[derive(Clone)]
+pub struct ServerProcess {
+    /// Identifies the process.
+    pub instance: String,
+    /// Held by a run during which a server has died. Such runs are repeated one at a time, so that the run which
+    /// kills the server does not make the others fail.
+    pub isolation: Arc<tokio::sync::Mutex<()>>,
+}
+
 /// Runs one job in this process, and keeps the job's status.
 pub struct Runner {
     engine: Engine,
     job: Job,
+    server: Option<ServerProcess>,
     status: Mutex<Status>,
     has_ended: AtomicBool,
 }
 
 impl Runner {
-    /// Creates the runner of a job that has reached `status`.
-    pub fn new(engine: Engine, status: Status) -> Self {
-        Self { engine, job: status.job.clone(), status: status.into(), has_ended: false.into() }
+    /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
+    pub fn new(engine: Engine, status: Status, server: Option<ServerProcess>) -> Self {
+        let job = status.job.clone();
+        Self { engine, job, server, status: status.into(), has_ended: false.into() }
     }
 
     /// Returns the present status.
@@ -98,6 +120,9 @@ impl Runner {
                 };
                 status.retries += u64::from(is_repeated);
                 status.is_retrying &= is_repeated;
+                status
+                    .attempted_by
+                    .retain(|it| Some(it) != self.server.as_ref().map(|it| &it.instance));
                 status.error = error.as_ref().map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
             });
             if is_repeated {
@@ -132,6 +157,26 @@ impl Runner {
         Ok(())
     }
 
+    /// Carries out a step that may kill the server, unless too many servers have died during it.
+    async fn attempt<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(server) = &self.server else { return step.await };
+        let crashes = self.status().attempted_by.len();
+        ensure!(
+            crashes < CRASHES_MAX,
+            "{}, so it is not repeated. The run may need too much memory: see the server's log",
+            Status::SERVERS_DIED
+        );
+        let _isolated = match crashes {
+            0 => None,
+            _ => timeout(ISOLATION_WAIT, server.isolation.lock()).await.ok(),
+        };
+        self.change(|status| status.attempted_by.push(server.instance.clone()));
+        self.report().await?;
+        let result = step.await?;
+        self.change(|status| status.attempted_by.clear());
+        Ok(result)
+    }
+
     /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
     /// continuous job, returns only after an error.
     async fn work(&self) -> Result<()> {
@@ -144,7 +189,10 @@ impl Runner {
             self.report().await?;
         }
         match &last {
-            Some(commit) if commit.run > status.runs => self.publish(commit).await?,
+            Some(commit) if commit.run > status.runs => {
+                self.attempt(self.publish(commit)).await?;
+                self.report().await?;
+            }
             None if status.runs > 0 && self.job.name.is_some() => {
                 return Err(JournalError::Gone(self.job.commit_topic()).into());
             }
@@ -166,7 +214,8 @@ impl Runner {
                 }
                 _ => is_ordered = false,
             }
-            last = Some(self.run_once(Earlier { previous: last.as_ref(), repeated: None }).await?);
+            let earlier = Earlier { previous: last.as_ref(), repeated: None };
+            last = Some(self.attempt(self.run_once(earlier)).await?);
             self.change(|status| status.is_retrying = false);
             if self.job.every_ms.is_some() {
                 self.report().await?;
@@ -187,10 +236,8 @@ impl Runner {
                 );
                 continue;
             }
-            last = Some(
-                self.run_once(Earlier { previous: last.as_ref(), repeated: Some(&repeated) })
-                    .await?,
-            );
+            let earlier = Earlier { previous: last.as_ref(), repeated: Some(&repeated) };
+            last = Some(self.attempt(self.run_once(earlier)).await?);
         }
         Ok(last)
     }

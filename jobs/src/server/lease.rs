@@ -36,15 +36,15 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Waits until the lease is free, and takes it. Returns the position of the new record, and whether the previous
-    /// server had workers. `is_new` means that this process has never held the lease. If the holder has the same name,
+    /// Waits until the lease is free, and takes it. Returns the position of the new record, and the previous
+    /// lease. `is_new` means that this process has never held the lease. If the holder has the same name,
     /// such a process takes the lease at once, because it is probably that server after a restart.
-    pub async fn acquire(&self, is_new: bool) -> Result<(Position, bool)> {
+    pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<Lease>)> {
         let (mut seen, mut since) = (None, Instant::now());
-        let had_workers = loop {
+        let previous = loop {
             let asked = Instant::now();
             let Some((offset, lease)) = self.journal.newest::<Lease>(SERVER).await?.pop() else {
-                break false;
+                break None;
             };
             // The wait restarts after a renewal. It also restarts after a slow answer, because slow brokers delay the
             // active server's renewals too.
@@ -54,11 +54,11 @@ impl Keeper {
             let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
             let is_over = since.elapsed() >= Duration::from_millis(lease.valid_ms);
             if is_own || is_over || !lease.is_live(self.journal.pool.time_ms().await?) {
-                break !lease.workers.is_empty();
+                break Some(lease);
             }
             sleep(LOOK).await;
         };
-        Ok((self.write(RENEW_IDLE + MARGIN).await?, had_workers))
+        Ok((self.write(RENEW_IDLE + MARGIN).await?, previous))
     }
 
     /// Renews the lease until another server has taken it. Returns that server's name.

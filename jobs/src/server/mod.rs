@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use crate::args::{ServerArgs, ending};
 use crate::engine::Engine;
 use crate::failure;
+use crate::runner::ServerProcess;
 use crate::workers::Scheduler;
 use lease::Keeper;
 
@@ -124,12 +125,13 @@ async fn term(
     compute: &Handle,
     is_new: &mut bool,
 ) -> Result<String> {
-    let (lease, had_workers) = keeper.acquire(*is_new).await?;
+    let (lease, previous) = keeper.acquire(*is_new).await?;
     *is_new = false;
     tracing::info!("this jobs server is now the active one");
     let (engine, activity, mut task) = (engine.clone(), keeper.activity.clone(), JoinSet::new());
+    let server = ServerProcess { instance: keeper.instance.clone(), isolation: Arc::default() };
     task.spawn_on(
-        async move { orders::serve(&engine, &activity, lease, had_workers).await },
+        async move { orders::serve(&engine, &activity, server, lease, previous).await },
         compute,
     );
     tokio::select! {

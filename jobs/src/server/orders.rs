@@ -8,16 +8,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::jobs::{Action, Job, JobState, ORDERS, Order, Position, STATUS, Status};
+use aklight_common::jobs::{Action, Job, JobState, Lease, ORDERS, Order, Position, Status};
 use anyhow::Result;
 use datafusion::common::runtime::SpawnedTask;
 
 use super::Activity;
 use crate::engine::Engine;
-use crate::runner::Runner;
-
-/// How far back a server that takes over looks for orders and queries, in milliseconds.
-const RECENT_MS: u64 = 24 * 3_600_000;
+use crate::runner::{Runner, ServerProcess};
 
 /// After a takeover, the new server waits this long for a worker to reconnect. Then it runs jobs without workers.
 const WORKERS_WAIT: Duration = Duration::from_secs(3);
@@ -29,7 +26,8 @@ pub fn apply(known: Option<Status>, offset: u64, action: Action, job: Job) -> Op
     }
     let known =
         known.filter(|known| known.job.id == job.id).map(|it| Status { order: offset, ..it });
-    let running = |known| Status { state: JobState::Running, error: None, ..known };
+    let running =
+        |known| Status { state: JobState::Running, error: None, attempted_by: Vec::new(), ..known };
     match (action, known) {
         (Action::Run, None) => Some(Status::new(job, offset)),
         (Action::Run, Some(known)) => Some(Status { job, ..running(known) }),
@@ -47,26 +45,30 @@ fn key(job: &Job) -> String {
 }
 
 /// Carries out orders until a request to the brokers fails. `lease` is the partition and offset of the lease record
-/// with which this server took over.
+/// with which this server took over, and `previous` is the lease before it.
 pub async fn serve(
     engine: &Engine,
     activity: &Activity,
+    server: ServerProcess,
     lease: Position,
-    had_workers: bool,
+    previous: Option<Lease>,
 ) -> Result<Infallible> {
     let journal = &engine.journal;
-    let recent =
-        journal.pool.since(journal.pool.time_ms().await?.saturating_sub(RECENT_MS)).await?;
-    let start = (lease.0, recent.get(lease.0 as usize).map_or(0, |offset| offset.0));
-    let queries = journal.feed(STATUS, start).until::<Status>(lease.1).await?;
-    let statuses = queries.into_iter().map(|(_, it)| it).chain(journal.jobs().await?);
+    let start = journal.recent(lease.0).await?;
+    let statuses = journal.queries().await?.into_iter().chain(journal.jobs().await?);
     let mut known: HashMap<_, _> = statuses.map(|it| (key(&it.job), (it, false))).collect();
     let mut orders = journal.feed(ORDERS, start);
     for (offset, Order { action, job, .. }) in orders.until(lease.1).await? {
         let (key, old) = (key(&job), known.get(&key(&job)).map(|(it, _)| it.clone()));
         known.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
     }
-    let mut running = Running { engine, activity, jobs: HashMap::new() };
+    let had_workers = previous.as_ref().is_some_and(|lease| !lease.workers.is_empty());
+    // Neither this process nor one that has released its lease has died.
+    let released = previous.filter(|lease| lease.valid_ms == 0).map(|lease| lease.instance);
+    for (status, _) in known.values_mut() {
+        status.attempted_by.retain(|it| *it != server.instance && Some(it) != released.as_ref());
+    }
+    let mut running = Running { engine, activity, server, jobs: HashMap::new() };
     let wait = if had_workers { WORKERS_WAIT } else { Duration::ZERO };
     for (status, is_changed) in known.into_values() {
         if is_changed || status.state == JobState::Running {
@@ -89,6 +91,7 @@ pub async fn serve(
 struct Running<'a> {
     engine: &'a Engine,
     activity: &'a Activity,
+    server: ServerProcess,
     jobs: HashMap<String, (Arc<Runner>, SpawnedTask<()>)>,
 }
 
@@ -105,7 +108,7 @@ impl Running<'_> {
 
     fn start(&mut self, status: Status, workers_wait: Duration) {
         let (key, busy) = (key(&status.job), self.activity.begin(&status.job));
-        let runner = Arc::new(Runner::new(self.engine.clone(), status));
+        let runner = Arc::new(Runner::new(self.engine.clone(), status, Some(self.server.clone())));
         self.jobs.remove(&key);
         let (own, activity) = (runner.clone(), self.activity.clone());
         let task = SpawnedTask::spawn(async move {

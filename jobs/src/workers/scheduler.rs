@@ -30,7 +30,7 @@ use tokio::net::TcpListener;
 
 use super::balance::{Balance, Balancer, running_tasks};
 use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
-use crate::failure::TEMPORARY;
+use crate::failure::{self, TEMPORARY};
 use crate::programs::{Codec, Programs};
 use crate::progress::Progress;
 
@@ -224,9 +224,10 @@ fn progress_of(stage: &ExecutionStage) -> Stage {
 }
 
 fn of_workers(error: &str) -> anyhow::Error {
+    let text = failure::without_debug_format(error);
     match OF_WORKERS.iter().any(|words| error.contains(words)) {
-        true => anyhow!("{error} ({TEMPORARY})"),
-        false => anyhow!("{error}"),
+        true => anyhow!("{text} ({TEMPORARY})"),
+        false => anyhow!("{text}"),
     }
 }
 

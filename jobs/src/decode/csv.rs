@@ -1,0 +1,159 @@
+//! Reads CSV as text with DataFusion's reader, and converts each column exactly.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{
+    ArrayRef, AsArray, Decimal128Array, RecordBatch, RecordBatchOptions, StringArray,
+};
+use datafusion::arrow::compute::kernels::cast_utils::parse_decimal;
+use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::datatypes::{DataType, Decimal128Type, Field, Schema, SchemaRef};
+use datafusion::common::{exec_err, internal_datafusion_err};
+use datafusion::config::CsvOptions;
+use datafusion::datasource::listing::PartitionedFile;
+use datafusion::datasource::physical_plan::{
+    CsvSource, FileOpenFuture, FileOpener, FileScanConfig, FileSource,
+};
+use datafusion::error::Result;
+use datafusion::physical_plan::projection::ProjectionExprs;
+use futures::{StreamExt, TryStreamExt};
+use object_store::ObjectStore;
+
+use super::value::{exact, mismatch};
+
+/// Opens CSV files.
+pub struct Opener {
+    /// Reads the selected columns as text.
+    rows: Arc<dyn FileOpener>,
+    /// Reads the first line, if the files have a header.
+    header: Option<Arc<dyn FileOpener>>,
+    all_columns: SchemaRef,
+    /// The selected columns.
+    schema: SchemaRef,
+}
+
+impl Opener {
+    /// Creates an opener for the columns with these indexes. It uses the options of `source`.
+    pub fn new(
+        source: &CsvSource,
+        columns: &[usize],
+        batch_rows: usize,
+        store: Arc<dyn ObjectStore>,
+        config: &FileScanConfig,
+        task: usize,
+    ) -> Result<Self> {
+        let all_columns = source.table_schema().file_schema().clone();
+        let texts =
+            all_columns.fields().iter().map(|it| Field::new(it.name(), DataType::Utf8, true));
+        let texts = Arc::new(Schema::new(texts.collect::<Vec<_>>()));
+        let text_source = |has_header| {
+            CsvSource::new(texts.clone()).with_csv_options(CsvOptions {
+                has_header: Some(has_header),
+                delimiter: source.delimiter(),
+                quote: source.quote(),
+                terminator: source.terminator(),
+                escape: source.escape(),
+                comment: source.comment(),
+                truncated_rows: Some(source.truncate_rows()),
+                ..CsvOptions::default()
+            })
+        };
+        let rows = text_source(source.has_header())
+            .try_pushdown_projection(&ProjectionExprs::from_indices(columns, &texts))?
+            .ok_or_else(|| internal_datafusion_err!("the columns of CSV cannot be selected"))?;
+        let opener = |source: &dyn FileSource, rows| {
+            source.with_batch_size(rows).create_file_opener(store.clone(), config, task)
+        };
+        Ok(Self {
+            rows: opener(&*rows, batch_rows)?,
+            header: source.has_header().then(|| opener(&text_source(false), 1)).transpose()?,
+            schema: all_columns.project(columns)?.into(),
+            all_columns,
+        })
+    }
+}
+
+impl FileOpener for Opener {
+    fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
+        let is_first_part = file.range.as_ref().is_none_or(|range| range.start == 0);
+        let header = self.header.as_ref().filter(|_| is_first_part);
+        let header = header.map(|opener| opener.open(file.clone())).transpose()?;
+        let (path, rows) = (file.path().to_string(), self.rows.open(file)?);
+        let (all_columns, schema) = (self.all_columns.clone(), self.schema.clone());
+        Ok(Box::pin(async move {
+            if let Some(header) = header
+                && let Some(header) = header.await?.try_next().await?
+            {
+                check_header(&header, &all_columns, &path)?;
+            }
+            Ok(rows.await?.map(move |texts| convert(&texts?, &schema)).boxed())
+        }))
+    }
+}
+
+/// Refuses a file whose header has a column of the table at another position. Fields are matched by their position, so
+/// that column would get the values of another.
+fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> {
+    let first =
+        |column: &ArrayRef| column.as_string::<i32>().iter().flatten().next().map(str::to_owned);
+    let names: Vec<_> = header.columns().iter().map(|it| first(it).unwrap_or_default()).collect();
+    for (position, (column, name)) in (1..).zip(table.fields().iter().zip(&names)) {
+        let is_column = |name: &String| name.eq_ignore_ascii_case(column.name());
+        if !is_column(name) && names.iter().any(is_column) {
+            return exec_err!(
+                "the column {} is number {position} in the table, but the header of {path} is {}: the table and all \
+                 its files must have the columns in the same order",
+                column.name(),
+                names.join(", ")
+            );
+        }
+    }
+    Ok(())
+}
+
+fn convert(texts: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
+    let columns = texts.columns().iter().zip(schema.fields());
+    let columns = columns.map(|(texts, column)| convert_column(texts, column));
+    // A batch of `count(*)` has no columns.
+    let options = RecordBatchOptions::new().with_row_count(Some(texts.num_rows()));
+    Ok(RecordBatch::try_new_with_options(
+        schema.clone(),
+        columns.collect::<Result<_>>()?,
+        &options,
+    )?)
+}
+
+fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
+    let texts = texts.as_string::<i32>();
+    // Most columns need no check of each value, and one search through all their bytes shows that.
+    let lacks = |byte| memchr::memchr(byte, texts.value_data()).is_none();
+    let lacks_exponents = || lacks(b'e') && lacks(b'E');
+    let cast = |texts: &StringArray| {
+        let strict = CastOptions { safe: false, ..CastOptions::default() };
+        cast_with_options(texts, column.data_type(), &strict).map_err(|it| mismatch(column, it))
+    };
+    match *column.data_type() {
+        DataType::Utf8 | DataType::Utf8View => cast(texts),
+        DataType::Timestamp(..) if lacks(b'.') => cast(texts),
+        ref kind if kind.is_integer() && lacks(b'.') && lacks_exponents() => cast(texts),
+        // The parser of Arrow's CSV reader does not allocate for each value, as its cast to decimals does.
+        DataType::Decimal128(precision, scale) => {
+            let (is_plain, digits) = (lacks_exponents(), usize::try_from(scale).unwrap_or(0));
+            let parse = |text: &str| {
+                let fits = is_plain
+                    && text.len() > digits
+                    && text.as_bytes()[text.len() - digits - 1] == b'.';
+                let text = if fits { text.into() } else { exact(text, column)? };
+                parse_decimal::<Decimal128Type>(&text, precision, scale)
+                    .map_err(|it| mismatch(column, it))
+            };
+            let numbers = texts.iter().map(|text| text.map(parse).transpose());
+            let numbers = numbers.collect::<Result<Decimal128Array>>()?;
+            Ok(Arc::new(numbers.with_precision_and_scale(precision, scale)?))
+        }
+        _ => {
+            let values = texts.iter().map(|text| text.map(|text| exact(text, column)).transpose());
+            cast(&values.collect::<Result<StringArray>>()?)
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Reads JSON objects. Each is checked, rewritten with the names of the columns, and passed to Arrow's decoder.
+//!
+//! A field belongs to the column with exactly its name. If there is none, it belongs to a column whose name differs
+//! only in case. A text column takes any value as its JSON text.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, Field, Fields, SchemaRef};
+use datafusion::arrow::json::reader::{Decoder, ReaderBuilder};
+use datafusion::common::{exec_datafusion_err, exec_err};
+use datafusion::datasource::file_format::file_compression_type::FileCompressionType;
+use datafusion::datasource::listing::PartitionedFile;
+use datafusion::datasource::physical_plan::{FileOpenFuture, FileOpener};
+use datafusion::error::{DataFusionError, Result};
+use datafusion_datasource::boundary_stream::AlignedBoundaryStream;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::{ObjectStore, ObjectStoreExt};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::value::exact;
+
+/// The fields of an object, with their values as JSON text.
+type Object<'a> = BTreeMap<String, &'a RawValue>;
+
+/// Opens JSON files.
+#[derive(Clone)]
+pub struct Opener {
+    /// Holds the files.
+    pub store: Arc<dyn ObjectStore>,
+    /// How the files are compressed.
+    pub compression: FileCompressionType,
+    /// All columns of the table.
+    pub all_columns: Fields,
+    /// The selected columns.
+    pub schema: SchemaRef,
+    /// The number of rows in a batch.
+    pub batch_rows: usize,
+    /// Whether the objects may be in an array, as in a file with the option `newline_delimited` off.
+    pub allows_arrays: bool,
+}
+
+impl FileOpener for Opener {
+    fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
+        let opener = self.clone();
+        Ok(Box::pin(async move {
+            let (store, path) = (opener.store.clone(), file.path().clone());
+            let chunks = match &file.range {
+                Some(range) => {
+                    let (start, end) = (range.start.unsigned_abs(), range.end.unsigned_abs());
+                    let size = file.object_meta.size;
+                    AlignedBoundaryStream::new(store, path, start, end, size, b'\n').await?.boxed()
+                }
+                None => store.get(&path).await?.into_stream(),
+            };
+            let chunks = opener.compression.convert_stream(chunks.err_into().boxed())?;
+            let mut reader = Reader::new(opener)?;
+            let chunks = chunks.map_ok(Some).chain(stream::iter([Ok(None)]));
+            let batches = chunks.map(move |chunk| reader.read(chunk?));
+            Ok(batches
+                .map_ok(|it| stream::iter(it).map(Ok::<_, DataFusionError>))
+                .try_flatten()
+                .boxed())
+        }))
+    }
+}
+
+/// Converts the bytes of one file to batches.
+struct Reader {
+    opener: Opener,
+    decoder: Decoder,
+    /// The bytes that are not decoded yet.
+    input: Vec<u8>,
+    /// The length of the incomplete value at the start of `input` when it was last parsed.
+    incomplete_bytes: usize,
+}
+
+impl Reader {
+    fn new(opener: Opener) -> Result<Self> {
+        let builder = ReaderBuilder::new(opener.schema.clone());
+        let decoder = builder.with_batch_size(opener.batch_rows).build_decoder()?;
+        Ok(Self { opener, decoder, input: Vec::new(), incomplete_bytes: 0 })
+    }
+
+    /// Takes the next bytes, or `None` at the end of the file. Returns the batches that are complete.
+    fn read(&mut self, chunk: Option<Bytes>) -> Result<Vec<RecordBatch>> {
+        let (mut batches, mut rows) = (Vec::new(), Vec::new());
+        self.input.extend_from_slice(chunk.as_deref().unwrap_or_default());
+        // A large value is parsed again only when it has doubled, so that the time stays linear.
+        if chunk.is_some() && self.input.len() < 2 * self.incomplete_bytes {
+            return Ok(batches);
+        }
+        let Opener { all_columns, schema, allows_arrays, .. } = &self.opener;
+        // Only whole lines are parsed, because the first part of a number would be a syntax error.
+        let end = match chunk {
+            Some(_) => memchr::memrchr(b'\n', &self.input).unwrap_or(0),
+            None => self.input.len(),
+        };
+        let mut rest = self.input[..end].trim_ascii_start();
+        while !rest.is_empty() {
+            let parsed = match *allows_arrays && rest.starts_with(b"[") {
+                true => first_value::<Vec<Object<'_>>>(rest),
+                false => first_value(rest).map(|(object, rest)| (vec![object], rest)),
+            };
+            let (objects, after) = match parsed {
+                Err(error) if error.is_eof() && chunk.is_some() => break,
+                parsed => parsed.map_err(invalid)?,
+            };
+            for object in &objects {
+                write_object(&mut rows, object, schema.fields(), all_columns)?;
+            }
+            rest = after.trim_ascii_start();
+        }
+        let parsed_bytes = end - rest.len();
+        self.input.drain(..parsed_bytes);
+        self.incomplete_bytes = self.input.len();
+        let mut rows = rows.as_slice();
+        loop {
+            // The decoder leaves bytes over when its batch is full.
+            rows = &rows[self.decoder.decode(rows)?..];
+            if !rows.is_empty() || chunk.is_none() {
+                batches.extend(self.decoder.flush()?);
+            }
+            if rows.is_empty() {
+                return Ok(batches);
+            }
+        }
+    }
+}
+
+/// Parses the first JSON value. Returns it and the bytes after it.
+fn first_value<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> serde_json::Result<(T, &'a [u8])> {
+    let mut values = serde_json::Deserializer::from_slice(bytes).into_iter();
+    let value = values.next().unwrap_or_else(|| serde_json::from_slice(bytes))?;
+    Ok((value, &bytes[values.byte_offset()..]))
+}
+
+fn invalid(error: serde_json::Error) -> DataFusionError {
+    exec_datafusion_err!("a row is not a valid JSON object: {error}")
+}
+
+/// Writes the fields of an object that belong to the `selected` columns. `all` holds every column.
+fn write_object(
+    out: &mut Vec<u8>,
+    object: &Object<'_>,
+    selected: &Fields,
+    all: &Fields,
+) -> Result<()> {
+    out.push(b'{');
+    for (index, column) in selected.iter().enumerate() {
+        out.extend((index > 0).then_some(b','));
+        write_string(out, column.name())?;
+        out.push(b':');
+        write_value(
+            out,
+            field_of(object, column.name(), all)?.map_or("null", RawValue::get),
+            column,
+        )?;
+    }
+    out.push(b'}');
+    Ok(())
+}
+
+fn field_of<'a>(object: &Object<'a>, column: &str, all: &Fields) -> Result<Option<&'a RawValue>> {
+    if let Some(value) = object.get(column) {
+        return Ok(Some(value));
+    }
+    let mut fields = object
+        .iter()
+        .filter(|(name, _)| name.eq_ignore_ascii_case(column) && all.find(name).is_none());
+    match (fields.next(), fields.next()) {
+        (Some((one, _)), Some((other, _))) => exec_err!(
+            "both fields {one} and {other} match the column {column}: declare the columns in double quotes, with \
+             the case of the fields"
+        ),
+        (field, _) => Ok(field.map(|(_, value)| *value)),
+    }
+}
+
+fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
+    use DataType::{FixedSizeList, LargeList, LargeUtf8, List, Struct, Utf8, Utf8View};
+    match (json.bytes().next().unwrap_or_default(), column.data_type()) {
+        (b'n', _) | (b'"', Utf8 | LargeUtf8 | Utf8View) => out.extend_from_slice(json.as_bytes()),
+        (_, Utf8 | LargeUtf8 | Utf8View) => write_string(out, json)?,
+        (b'{', Struct(fields)) => {
+            write_object(out, &serde_json::from_str(json).map_err(invalid)?, fields, fields)?;
+        }
+        (b'[', List(item) | LargeList(item) | FixedSizeList(item, _)) => {
+            // An error names the column, because the items have no name of their own.
+            let item = Field::new(column.name(), item.data_type().clone(), true);
+            let values: Vec<&RawValue> = serde_json::from_str(json).map_err(invalid)?;
+            out.push(b'[');
+            for (index, value) in values.iter().enumerate() {
+                out.extend((index > 0).then_some(b','));
+                write_value(out, value.get(), &item)?;
+            }
+            out.push(b']');
+        }
+        (b'"', _) => {
+            let text: String = serde_json::from_str(json).map_err(invalid)?;
+            write_string(out, &exact(&text, column)?)?;
+        }
+        // A number in a column of dates or times counts whole units.
+        (b'-' | b'0'..=b'9', kind) if kind.is_temporal() => {
+            write_value(out, json, &Field::new(column.name(), DataType::Int64, true))?;
+        }
+        (b'-' | b'0'..=b'9', _) => out.extend_from_slice(exact(json, column)?.as_bytes()),
+        _ => out.extend_from_slice(json.as_bytes()),
+    }
+    Ok(())
+}
+
+fn write_string(out: &mut Vec<u8>, text: &str) -> Result<()> {
+    serde_json::to_writer(out, text).map_err(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::array::AsArray;
+    use datafusion::arrow::datatypes::{Float64Type, Schema};
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    #[test]
+    fn the_rows_do_not_depend_on_where_the_chunks_end() {
+        let file = b"{\"N\":-1.5}\n{\n\"n\": 2e1\n}\n\n[{\"n\":3,\"N\":9},{\"n\":4}]\n{\"n\":5}";
+        let schema = Arc::new(Schema::new(vec![Field::new("n", DataType::Float64, true)]));
+        for chunk_bytes in 1..=file.len() {
+            let opener = Opener {
+                store: Arc::new(InMemory::new()),
+                compression: FileCompressionType::UNCOMPRESSED,
+                all_columns: schema.fields().clone(),
+                schema: schema.clone(),
+                batch_rows: 2,
+                allows_arrays: true,
+            };
+            let mut reader = Reader::new(opener).expect("a reader");
+            let mut numbers = Vec::<f64>::new();
+            for chunk in file.chunks(chunk_bytes).map(|it| Some(Bytes::from(it))).chain([None]) {
+                for batch in reader.read(chunk).expect("valid") {
+                    numbers.extend(batch.column(0).as_primitive::<Float64Type>().iter().flatten());
+                }
+            }
+            assert_eq!(numbers, [-1.5, 20.0, 3.0, 4.0, 5.0], "{chunk_bytes}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Decodes CSV and JSON without changing a value.
+//!
+//! Arrow's readers truncate a value that does not fit its column: 9.99 becomes 9. They also match the fields of JSON by
+//! their exact case, although SQL folds column names to lower case. So [`with_exact_scans`] replaces the readers in a
+//! plan. A value is then read exactly, or the query fails with the name of the column.
+//!
+//! The readers are replaced in the process that executes the plan, after it was optimized and sent. Planning and the
+//! encoding of plans therefore see only DataFusion's own sources.
+
+mod csv;
+mod json;
+mod value;
+
+use std::sync::Arc;
+
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::datasource::physical_plan::{
+    CsvSource, FileOpener, FileScanConfig, FileSource, JsonSource,
+};
+use datafusion::datasource::projection::{ProjectionOpener, SplitProjection};
+use datafusion::datasource::source::DataSourceExec;
+use datafusion::datasource::table_schema::TableSchema;
+use datafusion::error::Result;
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::metrics::ExecutionPlanMetricsSet;
+use datafusion::physical_plan::projection::ProjectionExprs;
+use object_store::ObjectStore;
+
+use crate::log::{LOG_URL, Piece, Shape};
+
+/// Replaces the readers of CSV and JSON in a plan that is ready to be executed.
+pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    let replace = |node: Arc<dyn ExecutionPlan>| {
+        let scan = node.downcast_ref::<DataSourceExec>();
+        let config = scan.and_then(|scan| scan.data_source().downcast_ref::<FileScanConfig>());
+        let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
+            return Ok(Transformed::no(node));
+        };
+        config.file_source = Arc::new(ExactSource { inner: config.file_source, batch_rows: 1 });
+        Ok(Transformed::yes(DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>))
+    };
+    Ok(plan.transform_up(replace)?.data)
+}
+
+/// Whether a scan reads users' CSV or JSON. The built-in tables keep Arrow's faster reader: MONITORING.md fixes the
+/// types of their fields, and the value of a sample is a floating-point number.
+fn needs_exact_reader(config: &FileScanConfig) -> bool {
+    let mut files = config.file_groups.iter().flat_map(|group| group.files());
+    let piece = files.next().and_then(|file| Piece::of_path(file.path().as_ref()));
+    let is_built_in = reads_log(config) && piece.is_some_and(|it| it.shape == Shape::Labelled);
+    let source = &config.file_source;
+    source.downcast_ref::<CsvSource>().is_some()
+        || source.downcast_ref::<JsonSource>().is_some() && !is_built_in
+}
+
+fn reads_log(config: &FileScanConfig) -> bool {
+    config.object_store_url.as_str().starts_with(LOG_URL)
+}
+
+/// A `CsvSource` or `JsonSource` whose files are decoded by this module.
+struct ExactSource {
+    inner: Arc<dyn FileSource>,
+    /// The number of rows in a batch. DataFusion sets it before it opens a file.
+    batch_rows: usize,
+}
+
+impl FileSource for ExactSource {
+    fn create_file_opener(
+        &self,
+        store: Arc<dyn ObjectStore>,
+        config: &FileScanConfig,
+        task: usize,
+    ) -> Result<Arc<dyn FileOpener>> {
+        let schema = self.table_schema().file_schema();
+        let projection = match self.projection() {
+            Some(projection) => SplitProjection::new(schema, projection),
+            None => SplitProjection::unprojected(self.table_schema()),
+        };
+        let (columns, rows) = (&projection.file_indices, self.batch_rows);
+        let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {
+            Some(source) => Arc::new(csv::Opener::new(source, columns, rows, store, config, task)?),
+            None => Arc::new(json::Opener {
+                store,
+                compression: config.file_compression_type,
+                all_columns: schema.fields().clone(),
+                schema: schema.project(columns)?.into(),
+                batch_rows: rows,
+                allows_arrays: !reads_log(config),
+            }),
+        };
+        ProjectionOpener::try_new(projection, opener, schema)
+    }
+
+    fn table_schema(&self) -> &TableSchema {
+        self.inner.table_schema()
+    }
+
+    fn with_batch_size(&self, batch_rows: usize) -> Arc<dyn FileSource> {
+        Arc::new(Self { inner: self.inner.clone(), batch_rows })
+    }
+
+    fn projection(&self) -> Option<&ProjectionExprs> {
+        self.inner.projection()
+    }
+
+    fn metrics(&self) -> &ExecutionPlanMetricsSet {
+        self.inner.metrics()
+    }
+
+    fn file_type(&self) -> &str {
+        self.inner.file_type()
+    }
+
+    fn apply_expressions(
+        &self,
+        visit: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
+        self.inner.apply_expressions(visit)
+    }
+}
