@@ -37,6 +37,10 @@ const INTERVAL_MS_FIRST: u64 = 60_000;
 /// The longest sampling interval. A longer gap between two samples counts as a pause of the sender.
 const INTERVAL_MS_MAX: u64 = 300_000;
 
+/// The shortest sampling interval of a running total. Late deltas are dated a millisecond apart, and with such an
+/// interval a query would expect so many samples that it reads only some of them.
+const DELTA_INTERVAL_MS_MIN: u64 = 1_000;
+
 /// The number of recent delta ids that are stored with a total, to detect repeated deltas. The OpenTelemetry collector
 /// has up to ten requests in flight.
 const DELTAS_KEPT: usize = 12;
@@ -369,6 +373,7 @@ impl Points {
                     .max(interval_ms - interval_ms / 8)
                     .min(INTERVAL_MS_MAX)
             });
+            let interval_ms = interval_ms.max(point.delta.map_or(0, |_| DELTA_INTERVAL_MS_MIN));
             last = Some((point.ts_ms, interval_ms));
             let start = out.len();
             self.series.put_payload(out, point.ts_ms, point.value, interval_ms);
