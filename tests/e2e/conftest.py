@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support import ROOT, Receiver, Shell, run
+from support import JOBS_PROGRAM, PROGRAMS, ROOT, Receiver, Shell, run
 
 # Holds the programs at the paths where the first stages of the Dockerfiles leave them.
 PROGRAMS_IMAGE = "aklight-e2e-programs"
@@ -50,10 +50,11 @@ def receiver(host_address):
 def programs_image(tmp_path_factory):
     """Replaces the optimized builds of the two Dockerfiles, which take 70 CPU minutes, by the debug programs."""
     context = tmp_path_factory.mktemp("programs")
-    target, jobs_target = (ROOT / os.environ.get("CARGO_TARGET_DIR", default) for default in ("target", "jobs/target"))
-    for program in (target / "debug/aklight", target / "debug/stress", jobs_target / "debug/aklight-jobs"):
-        run("strip", "-o", context / program.name, program)
-    (context / "Dockerfile").write_text("FROM scratch\nCOPY aklight stress /src/target/dist/\nCOPY aklight-jobs /src/bin/\n")
+    for directory, programs in (("target/dist", PROGRAMS), ("bin", [JOBS_PROGRAM] if JOBS_PROGRAM.exists() else [])):
+        (context / "src" / directory).mkdir(parents=True)
+        for program in programs:
+            run("strip", "-o", context / "src" / directory / program.name, program)
+    (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
     run("docker", "build", "-t", PROGRAMS_IMAGE, context)
     shutil.rmtree(context)
     yield PROGRAMS_IMAGE

@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = [ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug" / name for name in ("aklight", "stress")]
+JOBS_PROGRAM = ROOT / os.environ.get("CARGO_TARGET_DIR", "jobs/target") / "debug/aklight-jobs"
 
 
 def run(*command, check=True, **options):

@@ -16,7 +16,7 @@ import urllib.request
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from support import ROOT, run, wait_for
+from support import JOBS_PROGRAM, ROOT, run, wait_for
 
 METRICS = ("cpu", "memory", "disk", "network")
 HOST_TOPICS = {f"metrics/docker/producer{n}/{metric}" for n in (1, 2) for metric in METRICS}
@@ -315,11 +315,13 @@ class TestDailyUse:
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
 
     def test_sql_and_jobs_work_with_the_profile(self, readme, server):
-        server.run(readme.next("COMPOSE_PROFILES=jobs"), timeout=900)
-        block = readme.next("aklight sql")
-        wait_for(lambda: "\naklight," in server.run(block))
+        start, sql, job = (readme.next(marker) for marker in ("COMPOSE_PROFILES=jobs", "aklight sql", "job run"))
+        if not JOBS_PROGRAM.exists():
+            pytest.skip("aklight-jobs is not built: run `.ci/run jobs readme`")
+        server.run(start, timeout=900)
+        wait_for(lambda: "\naklight," in server.run(sql))
         expected = server.run("(cd examples/word-count && ./map.py < ../../README.md | LC_ALL=C sort | ./reduce.awk)")
-        assert server.run(readme.next("job run")) == expected
+        assert server.run(job) == expected
 
     def test_a_second_host_reports_and_loopback_stays_published(self, readme, server, new_checkout, compose, host_address):
         server.run(readme.next("AKLIGHT_ADDRESS"))

@@ -37,13 +37,18 @@ const DRAWN_FROM: f64 = 10.0;
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
 const EVENT_AGE_MS_MAX: u64 = 600_000;
 
+/// The maximum length of the error of a scrape, in characters. The producer's longest text has about 220.
+const ERROR_CHARS_MAX: usize = 300;
+
 /// The health status of a container whose health check fails.
 const UNHEALTHY: &str = "unhealthy";
 
-/// The facts that are known about the containers.
+/// The facts that are known about containers and scrape targets.
 #[derive(Debug, Default)]
 pub struct Context {
     containers: HashMap<Container, Recent>,
+    /// Why the last scrape has failed, by the topic of the target's series `up`.
+    scrape_errors: HashMap<Topic, String>,
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +113,20 @@ impl Context {
         series.push_back(sample.value);
     }
 
+    /// Keeps the field `error` of a time series' newest sample, to be added to later alerts. `sample` is `None` if the
+    /// series has ended.
+    pub fn series_sample(&mut self, topic: &Topic, sample: Option<&Sample>) {
+        if !self.scrape_errors.is_empty() {
+            self.scrape_errors.remove(topic);
+        }
+        if let Some(error) = sample.and_then(|sample| sample.word("error"))
+            && self.scrape_errors.len() < CONTAINERS_MAX
+        {
+            self.scrape_errors
+                .insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());
+        }
+    }
+
     /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container ended
     /// (`start`, for example) does not change what is known about its end.
     pub fn event(&mut self, container: Container, event: &Sample, now_ms: u64) {
@@ -159,10 +178,13 @@ impl Context {
     /// restarts; cpu ▁▂ 12.0 %, memory ▅█ 98.0 %`).
     pub fn tell(&self, alert: &mut Alert, now_ms: u64) {
         let Ok(topic) = Topic::new(&alert.topic) else { return };
-        let Some(About::Sample(container, _)) = About::of(&topic) else { return };
         if alert.kind == Kind::Resolved {
             return;
         }
+        if let Some(error) = self.scrape_errors.get(&topic) {
+            alert.context.clone_from(error);
+        }
+        let Some(About::Sample(container, _)) = About::of(&topic) else { return };
         let Known { mut end, further } = self.of(&container, alert, now_ms);
         if alert.measure == FAILED
             && let Some(end) = end.take()
