@@ -242,7 +242,7 @@ services:
     # A limit of its own, so that `./stress memory 30 600` uses more than 80 % of it.
     mem_limit: 700m
     # Likewise, `./stress cpu 30` uses more than 80 % of this limit even if other programs keep the host busy.
-    cpus: 0.5
+    cpus: 0.25
     environment: { <<: *producer-environment, AKLIGHT_ID: stress1, AKLIGHT_DOCKER: "off" }
     volumes: ["stress1-spool:/app/spool", "producer-key:/app/keys/producer:ro"]
 

@@ -20,7 +20,7 @@ FROM debian:bookworm-slim AS runtime
 RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
- && install -d -o 10001 -g 10001 /app/key
+ && install -d -o 10001 -g 10001 -m 775 /app/key
 COPY --from=build /src/bin/aklight-jobs /usr/local/bin/
 WORKDIR /app
 USER 10001:10001

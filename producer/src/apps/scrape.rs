@@ -167,7 +167,7 @@ impl Scraper {
         let error = self.problem.clone();
         let record = |(series, value): (&Series, Option<f64>)| {
             let mut record = sample_record(series, value, ts_ms, every);
-            let is_up_series = || parts(series.topic()).is_some_and(|[.., name]| name == "up");
+            let is_up_series = || parts(series.topic()).is_some_and(|[_, _, name, _]| name == "up");
             if let Some(error) = error.as_deref().filter(|_| value == Some(0.0) && is_up_series()) {
                 // The field replaces the closing brace of the JSON object.
                 record.payload.pop();
