@@ -92,6 +92,8 @@ VOLUME /app/data
 EXPOSE 7000 7070
 # An election, or the restart of another container, takes less than six checks.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 CMD ["aklight-health", "broker"]
+# The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
+LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight", "broker"]
 
 FROM runtime AS producer
@@ -105,6 +107,8 @@ COPY config/demo.toml /etc/aklight/demo.toml
 ENV AKLIGHT_OFFSETS_DIR=/app/offsets
 VOLUME /app/offsets
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["aklight-health", "consumer"]
+# The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
+LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight", "consumer"]
 
 # A producer that measures its own container, and a program that loads this container:
@@ -130,5 +134,7 @@ VOLUME /app/data
 EXPOSE 7000 7070
 # Docker takes about 35 ms of processor time to start a check. That is as much as AKLight takes in four seconds.
 HEALTHCHECK --interval=60s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
+# The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
+LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight"]
 CMD ["serve"]

@@ -17,6 +17,8 @@ services:
       AKLIGHT_CA: "${AKLIGHT_CA:-/etc/aklight/own/ca.pem}"
       AKLIGHT_SPOOL_DIR: "${AKLIGHT_SPOOL_DIR:-/app/spool}"
     volumes: ["spool:/app/spool"]
+    # The image turns this rule off for a server, which has a watchdog.
+    labels: { aklight.alert.health: unhealthy for 1m }
     healthcheck: { test: ["CMD", "aklight-health", "producer"] }
 
 networks:

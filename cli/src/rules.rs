@@ -48,7 +48,7 @@ pub struct TestArgs {
     /// long ago (2h)
     #[arg(long, default_value = "0", value_name = "OFFSET|TIME", value_parser = stored::from)]
     from: From,
-    /// The topics to read; the rules choose among them [default: +/docker/#, or # if your rules match other topics]
+    /// The topics to read; the rules choose among them. The default is +/docker/#, or # if your rules match other topics
     #[arg(long, value_parser = Pattern::new)]
     pattern: Option<Pattern>,
     #[command(flatten)]

@@ -91,6 +91,7 @@ def outage(name, notifications):
     report("fault removed")
     wait_for(lambda: new("RESOLVED"), NOTIFICATION_TIMEOUT)
     assert (len(new("FIRING")), len(new("RESOLVED"))) == (1, 1)
+    assert not [text for text in notifications() if "container-unhealthy" in text]
 
 
 class TestFaults:

@@ -68,7 +68,7 @@ fn recovers_from_a_failed_fsync(log: &str) {
 
     symlink(format!("{log}/0"), &trigger).expect("created");
     machine.serve.wait_for(&["broker", "the log refuses writes", log]);
-    machine.serve.wait_for(&["consumer | ", "broker-disk-error"]);
+    machine.serve.wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
     wait_until("the broker is ready", || machine.is_ready());
     machine.wait_for_consumer("after");
     let kept = machine.says(&["fetch", "kept"]);

@@ -37,18 +37,18 @@ const DRAWN_FROM: f64 = 10.0;
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
 const EVENT_AGE_MS_MAX: u64 = 600_000;
 
-/// The maximum length of the error of a scrape, in characters. The producer's longest text has about 220.
+/// The maximum length of a sample's error, in characters. The longest error of a scrape has about 220.
 const ERROR_CHARS_MAX: usize = 300;
 
 /// The health status of a container whose health check fails.
 const UNHEALTHY: &str = "unhealthy";
 
-/// The facts that are known about containers and scrape targets.
+/// The facts that are known about containers, and the errors that other sources report.
 #[derive(Debug, Default)]
 pub struct Context {
     containers: HashMap<Container, Recent>,
-    /// Why the last scrape has failed, by the topic of the target's series `up`.
-    scrape_errors: HashMap<Topic, String>,
+    /// The field `error` of each topic's newest sample, such as the reason why a scrape has failed.
+    errors: HashMap<Topic, String>,
 }
 
 #[derive(Debug, Default)]
@@ -113,17 +113,16 @@ impl Context {
         series.push_back(sample.value);
     }
 
-    /// Keeps the field `error` of a time series' newest sample, to be added to later alerts. `sample` is `None` if the
-    /// series has ended.
-    pub fn series_sample(&mut self, topic: &Topic, sample: Option<&Sample>) {
-        if !self.scrape_errors.is_empty() {
-            self.scrape_errors.remove(topic);
+    /// Keeps the field `error` of a topic's newest record, to be added to later alerts. `sample` is `None` if the
+    /// record is not a sample.
+    pub fn keep_error(&mut self, topic: &Topic, sample: Option<&Sample>) {
+        if !self.errors.is_empty() {
+            self.errors.remove(topic);
         }
         if let Some(error) = sample.and_then(|sample| sample.word("error"))
-            && self.scrape_errors.len() < CONTAINERS_MAX
+            && self.errors.len() < CONTAINERS_MAX
         {
-            self.scrape_errors
-                .insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());
+            self.errors.insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());
         }
     }
 
@@ -181,7 +180,7 @@ impl Context {
         if alert.kind == Kind::Resolved {
             return;
         }
-        if let Some(error) = self.scrape_errors.get(&topic) {
+        if let Some(error) = self.errors.get(&topic) {
             alert.context.clone_from(error);
         }
         let Some(About::Sample(container, _)) = About::of(&topic) else { return };

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use aklight_common::client::Message;
-use aklight_common::{Offset, PartitionId, Topic, series};
+use aklight_common::{Offset, PartitionId, Topic};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -210,9 +210,7 @@ impl Engine {
         let printed = self.parts.console.record(message, sample.as_ref().ok());
         self.printed(printed);
         self.parts.memory.process(topic, *partition, *offset);
-        if topic.as_str().starts_with(series::PREFIX) {
-            self.context.series_sample(topic, sample.as_ref().ok());
-        }
+        self.context.keep_error(topic, sample.as_ref().ok());
         match (sample, About::of(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.act(payload, waited, now_ms),
             // The sample is ignored, because it was measured under a name that its container no longer has.

@@ -18,6 +18,9 @@ pub fn subject(topic: &str) -> String {
     if let Some(id) = topic.strip_prefix(BROKERS) {
         return format!("broker {}", text(id));
     }
+    if let Some(id) = topic.strip_prefix("brokers/").and_then(|rest| rest.strip_suffix("/disk")) {
+        return format!("the disk error flag of broker {}", text(id));
+    }
     let Ok(known) = Topic::new(topic) else { return topic.to_owned() };
     match (About::of(&known), machine_of(topic)) {
         (Some(About::Sample(container, _)), _) => {
