@@ -9,6 +9,10 @@ use std::ops::Range;
 use aklight_common::{Topic, series};
 use serde_json::{Map, Value};
 
+/// The maximum length of a unit, in characters. A channel refuses a message that is too long, together with the alerts
+/// of other sources that are in it.
+const UNIT_CHARS_MAX: usize = 64;
+
 /// The field that a rule compares if the rule names no field. Source: MONITORING.md.
 pub const VALUE: &str = "value";
 
@@ -109,7 +113,8 @@ impl Sample {
         let late = fields.get("late").and_then(Value::as_bool).unwrap_or(false);
         let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
-        let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default().to_owned();
+        let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default();
+        let unit = unit.chars().take(UNIT_CHARS_MAX).collect();
         Self { at_ms, late, waited: late, interval_ms, irregular: false, value, unit, fields }
     }
 
@@ -184,6 +189,12 @@ impl Sample {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_unit_is_cut() {
+        let payload = format!(r#"{{"value":1,"unit":"{}"}}"#, "x".repeat(1 << 20));
+        assert_eq!(Sample::parse(payload.as_bytes()).expect("a sample").unit.len(), UNIT_CHARS_MAX);
+    }
 
     #[test]
     fn a_sample_has_a_value_and_perhaps_a_time_and_a_unit() {

@@ -220,9 +220,9 @@ impl Growth {
                 // `steps`, the list of the counter's increases, is full, so the two oldest are merged. The sum gets the
                 // later of their times, so that no increase drops out of the time window too early.
                 let (_, by) = self.steps.remove(0);
-                self.steps[0].1 += by;
+                self.steps[0].1 = saturating_add(self.steps[0].1, by);
             }
-            self.steps.push((at_ms, value - last));
+            self.steps.push((at_ms, saturating_add(value, -last)));
         }
         self.last = Some(value);
         self.steps.retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
@@ -233,7 +233,7 @@ impl Growth {
     #[must_use]
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
         let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
-        recent.fold(0.0, |sum, (_, by)| sum + by)
+        recent.fold(0.0, |sum, (_, by)| saturating_add(sum, *by))
     }
 
     /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::take`] for a series of the type counter,
@@ -287,15 +287,14 @@ impl Mean {
         self.parts.retain(|part| part.at_ms.saturating_add(window_ms) > at_ms);
         match self.parts.last_mut() {
             Some(part) if at_ms < part.at_ms.saturating_add(window_ms / PARTS) => {
-                part.sum += value;
+                part.sum = saturating_add(part.sum, value);
                 part.count += 1;
             }
             _ => self.parts.push(Part { at_ms, sum: value, count: 1 }),
         }
-        let (sum, count) = self
-            .parts
-            .iter()
-            .fold((0.0, 0.0), |(sum, count), part| (sum + part.sum, count + f64::from(part.count)));
+        let (sum, count) = self.parts.iter().fold((0.0, 0.0), |(sum, count), part| {
+            (saturating_add(sum, part.sum), count + f64::from(part.count))
+        });
         (at_ms.saturating_sub(self.began_ms) >= window_ms).then(|| sum / count)
     }
 
@@ -308,12 +307,29 @@ impl Mean {
     }
 }
 
+/// Adds two finite numbers. The result is finite too, because the state file is JSON, which has no infinity.
+fn saturating_add(one: f64, other: f64) -> f64 {
+    (one + other).clamp(f64::MIN, f64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn test(text: &str) -> Test {
         text.parse().expect(text)
+    }
+
+    #[test]
+    fn the_state_stays_readable_after_huge_values() {
+        let (mut growth, mut mean) = (Growth::default(), Mean::default());
+        for (at_ms, value) in [(1, -1e308), (2, 1.7e308), (3, 1.7e308), (4, 1.7e308)] {
+            assert!(growth.take(at_ms, value, 60_000).is_finite());
+            assert!(mean.take(at_ms, value, 1000).is_none());
+        }
+        assert!(mean.take(1001, 1.7e308, 1000).is_some_and(f64::is_finite));
+        let state = serde_json::to_string(&growth).expect("JSON");
+        serde_json::from_str::<Growth>(&state).expect("readable");
     }
 
     #[test]

@@ -23,6 +23,9 @@ const DEPTH_MAX: usize = 500;
 /// The maximum number of tables, subqueries and set operations in a statement. Each can add levels to the plan.
 const RELATIONS_MAX: usize = 250;
 
+/// The maximum number of nested types in a text, as in `INT[][]`, `ARRAY<…>` and the type name of `arrow_cast`.
+const NESTED_TYPES_MAX: usize = 100;
+
 /// Checks a text before it is parsed.
 pub fn check_text(sql: &str) -> Result<()> {
     // The parser reports a text that cannot be split into tokens.
@@ -37,7 +40,31 @@ pub fn check_text(sql: &str) -> Result<()> {
         tokens.iter().filter(is_operator).count() <= OPERATORS_MAX,
         "the query is too complex: it has over {OPERATORS_MAX} operators and keywords"
     );
+    ensure!(
+        nested_types(&tokens) <= NESTED_TYPES_MAX,
+        "the query is too complex: it has over {NESTED_TYPES_MAX} nested types"
+    );
     Ok(())
+}
+
+/// Returns an upper bound for the depth of the types that a text names.
+fn nested_types(tokens: &[Token]) -> usize {
+    let tokens: Vec<_> = tokens.iter().filter(|it| !matches!(it, Token::Whitespace(_))).collect();
+    // Functions such as `arrow_cast` parse a type from a string.
+    let parses_strings = tokens.iter().any(
+        |it| matches!(it, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
+    );
+    let levels = |pair: &[&Token]| match pair {
+        [Token::RBracket, Token::LBracket] => 1,
+        [Token::Word(word), Token::Lt] => {
+            matches!(word.keyword, Keyword::ARRAY | Keyword::STRUCT).into()
+        }
+        [_, token] if parses_strings && !matches!(token, Token::LParen) => {
+            token.to_string().matches('(').count()
+        }
+        _ => 0,
+    };
+    tokens.windows(2).map(levels).sum()
 }
 
 /// Checks a statement before it is planned.

@@ -135,7 +135,8 @@ impl TopicState {
     ) -> u64 {
         let Reading { at_ms, waited, .. } = reading;
         let unbroken_ms = self.unbroken_ms(measured.for_ms.max(measured.clear_for_ms));
-        let was_set_back = at_ms < self.sample_ms;
+        // A clock that stands still is treated as if it were set back by the time between the two arrivals.
+        let was_set_back = at_ms < self.sample_ms || (at_ms == self.sample_ms && !waited);
         // Delayed samples (`waited`) arrive in quick succession although they were measured far apart. So for these
         // samples, a jump in the timestamps does not mean that the clock was set forward.
         let was_set_forward = !waited
