@@ -243,6 +243,7 @@ services:
     mem_limit: 700m
     # Likewise, `./stress cpu 30` uses more than 80 % of this limit even if other programs keep the host busy.
     cpus: 0.25
+    cpu_shares: 8192
     environment: { <<: *producer-environment, AKLIGHT_ID: stress1, AKLIGHT_DOCKER: "off" }
     volumes: ["stress1-spool:/app/spool", "producer-key:/app/keys/producer:ro"]
 
