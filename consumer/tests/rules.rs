@@ -272,8 +272,8 @@ fn a_wrong_clock_at_the_source_holds_nothing_back() {
 #[test]
 fn a_clock_that_stands_still_at_the_source_holds_nothing_back() {
     let script = "1s | 90 @0s  | pending, quiet
-                  5s | 90 @-4s |
-                  6s | 90 @-5s | fired, everyone";
+                  5s | 90 @4s  |
+                  6s | 90 @5s  | fired, everyone";
     story(CPU, script);
 }
 
