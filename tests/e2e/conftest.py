@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support import JOBS_PROGRAM, PROGRAMS, ROOT, Receiver, Shell, run
+from support import HAS_JOBS_PROGRAM, JOBS_PROGRAM, PROGRAMS, ROOT, Receiver, Shell, run
 
 # Holds the programs at the paths where the first stages of the Dockerfiles leave them.
 PROGRAMS_IMAGE = "aklight-e2e-programs"
@@ -50,7 +50,7 @@ def receiver(host_address):
 def programs_image(tmp_path_factory):
     """Replaces the optimized builds of the two Dockerfiles, which take 70 CPU minutes, by the debug programs."""
     context = tmp_path_factory.mktemp("programs")
-    for directory, programs in (("target/dist", PROGRAMS), ("bin", [JOBS_PROGRAM] if JOBS_PROGRAM.exists() else [])):
+    for directory, programs in (("target/dist", PROGRAMS), ("bin", [JOBS_PROGRAM] if HAS_JOBS_PROGRAM else [])):
         (context / "src" / directory).mkdir(parents=True)
         for program in programs:
             run("strip", "-o", context / "src" / directory / program.name, program)
