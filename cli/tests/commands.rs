@@ -110,7 +110,7 @@ fn mistakes_on_the_command_line_are_exit_code_2() {
 #[test]
 fn a_broker_that_is_not_there_is_named_with_what_to_do() {
     let address = nowhere();
-    let line = (format!("--brokers={address}"), "aklight up");
+    let line = (format!("--brokers={address}"), "is one running");
     let http = (format!("--http={address}"), "HTTP port");
     // The commands run in parallel, because most of them wait a few seconds for the broker to start.
     std::thread::scope(|scope| {

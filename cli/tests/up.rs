@@ -7,7 +7,8 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use support::{
     Running, aklight, children, free_port, free_ports, is_alive, run, send, stdout_of, wait_until,
 };
@@ -239,6 +240,47 @@ fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start
     serve.wait_for(&["up ", "ready"]);
     serve.wait_for(&["producer "]);
     assert_eq!(children(serve.child.id()).len(), 3);
+}
+
+#[test]
+fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
+    let scenario = |signal: Signal, cause: &str| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let port = free_port();
+        let mut command = aklight(&["serve", "--closed"]);
+        command
+            .env("AKLIGHT_DIR", dir.path())
+            .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+            .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+            .env("AKLIGHT_DOCKER", "off")
+            .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
+        let mut serve = Running::start(command);
+        serve.wait_for(&["consumer ", "following"]);
+        let count = |serve: &Running, mark: &str| {
+            let lines = serve.seen.iter();
+            lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
+        };
+        let signal_consumer = |serve: &Running, signal| {
+            for (pid, line) in children(serve.child.id()) {
+                if line.contains(" consumer ") {
+                    // The process may have ended since it was listed.
+                    let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+                }
+            }
+        };
+        wait_until("the failure is reported", || {
+            signal_consumer(&serve, signal);
+            serve.poll();
+            count(&serve, cause) == 1
+        });
+        signal_consumer(&serve, Signal::SIGCONT);
+        serve.wait_for(&["RESOLVED", "alerting-down"]);
+        assert_eq!(count(&serve, "THRESHOLD"), 1, "{:#?}", serve.seen);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| scenario(Signal::SIGSTOP, "was suspended"));
+        scenario(Signal::SIGKILL, "consumer was killed by SIGKILL");
+    });
 }
 
 #[test]

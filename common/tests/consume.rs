@@ -116,7 +116,7 @@ async fn where_no_broker_is_the_error_says_what_to_do() {
     assert_eq!(
         error.to_string(),
         format!(
-            "no broker answers at {name} (connection refused): is one running? start it with `aklight up`"
+            "no broker answers at {name} (connection refused): is one running, and is this its address?"
         )
     );
     let second = FakeBroker::start(vec![]);

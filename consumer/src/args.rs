@@ -70,6 +70,9 @@ pub struct ConsumerArgs {
     /// How long no rule may be evaluated, for whatever reason, before every channel is notified; at least 10s
     #[arg(long, env = "AKLIGHT_WATCHDOG_TIMEOUT", default_value = WATCHDOG_TIMEOUT, value_parser = watchdog_timeout, value_name = "DURATION")]
     pub watchdog_timeout: Duration,
+    /// Report progress to the watchdog of `aklight serve` or `aklight up`, whose socket is standard input
+    #[arg(long, hide = true)]
+    pub supervised: bool,
     /// The outgoing heartbeat.
     #[command(flatten)]
     pub heartbeat: HeartbeatArgs,

@@ -10,6 +10,7 @@
 mod activity;
 mod cluster;
 mod moments;
+mod probe;
 mod process;
 mod signals;
 mod turns;
@@ -108,7 +109,8 @@ impl Setup {
         let mut tasks = JoinSet::new();
         tasks.spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
         let (brokers_in, brokers) = mpsc::channel(1);
-        tasks.spawn(cluster::poll(config.clone(), progress.clone(), brokers_in));
+        let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
+        tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_in));
         if let Some(heartbeat) = heartbeat {
             tasks.spawn(send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock)));
         }

@@ -44,9 +44,9 @@ impl Console {
         let style = Style::new().fg_color(Some(colour));
         let head = format!("{style}{name:<width$} | {style:#}", width = self.width);
         let whole = [head.as_bytes(), line, b"\n"].concat();
-        // A failed write marks the output as closed, because nobody would see further lines. Writing fails if
-        // the terminal was closed, the pipe has no reader, or the disk is full.
-        self.closed = self.stream.write_all(&whole).and_then(|()| self.stream.flush()).is_err();
+        // A closed terminal or pipe stays closed, but a full disk may get space again.
+        let written = self.stream.write_all(&whole).and_then(|()| self.stream.flush());
+        self.closed = written.is_err_and(|error| error.kind() != std::io::ErrorKind::StorageFull);
     }
 
     /// Whether nobody can read the output any more.

@@ -4,7 +4,7 @@
 //! processes in order. If `up` dies unexpectedly, the kernel ends the child.
 
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, ChildStdout, ExitStatus, Stdio};
@@ -40,6 +40,8 @@ pub struct Service {
     pub program: Option<PathBuf>,
     /// Changes to the inherited environment. A variable without a value is removed.
     pub env: Vec<(&'static str, Option<String>)>,
+    /// The standard input, if it is not `/dev/null`.
+    pub stdin: Option<OwnedFd>,
     args: Vec<String>,
     running: Option<Running>,
     due_ms: Option<u64>,
@@ -68,6 +70,7 @@ impl Service {
             stage,
             program: None,
             env: Vec::new(),
+            stdin: None,
             args,
             running: None,
             due_ms: None,
@@ -78,6 +81,11 @@ impl Service {
     /// Adds arguments to the command line.
     pub fn add_args(&mut self, args: impl IntoIterator<Item = String>) {
         self.args.extend(args);
+    }
+
+    /// Returns the command line, without the program.
+    pub fn args(&self) -> &[String] {
+        &self.args
     }
 
     /// Schedules the process to start at `now_ms`.
@@ -110,6 +118,9 @@ impl Service {
                 Some(value) => command.env(name, value),
                 None => command.env_remove(name),
             };
+        }
+        if let Some(stdin) = &self.stdin {
+            command.stdin(stdin.try_clone()?);
         }
         let mut child = command
             // These variables are removed, because the user may have set them for another cluster.

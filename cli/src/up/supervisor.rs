@@ -15,8 +15,9 @@
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
 //!
-//! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker or the producer does not
-//! stop it, and the consumer is started even if the broker never answers, so that its watchdog reports the failure.
+//! The consumer's watchdog runs in this process, so that it also reports a consumer that is suspended or killed.
+//! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker, the producer or the
+//! output does not stop it, and the consumer is started even if the broker never answers, so that it finds the cause.
 //!
 //! Signals are read from a file descriptor, so no code runs in a signal handler. The loop must stay in one thread. Each
 //! child gets a signal from the kernel when its parent dies (`PR_SET_PDEATHSIG`), and for the kernel, the parent is the
@@ -31,8 +32,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_common::clock::{Clock, SystemClock};
+use aklight_common::logging::LogArgs;
 use aklight_common::settings::{EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE};
+use aklight_consumer::ConsumerArgs;
+use aklight_consumer::watchdog::SupervisorWatchdog;
 use anyhow::Context;
+use clap::{Args as _, FromArgMatches as _};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -91,6 +96,8 @@ pub struct Supervisor {
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     impatience_from_ms: u64,
     exit: u8,
+    /// The index of the consumer in `services`, and its watchdog.
+    watchdog: Option<(usize, SupervisorWatchdog)>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
 }
@@ -98,7 +105,7 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates a supervisor for these services. `layout` describes the brokers among them.
     pub fn new(
-        services: Vec<Service>,
+        mut services: Vec<Service>,
         layout: Layout,
         access: Option<Access>,
         dir: &Path,
@@ -109,6 +116,8 @@ impl Supervisor {
         mask.thread_block().context("signals cannot be blocked")?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .context("signals cannot be waited for")?;
+        // Its threads must inherit the blocked signals.
+        let watchdog = start_watchdog(&mut services).context("the watchdog cannot be started")?;
         let width = services.iter().map(|service| service.name.len()).max().unwrap_or(0);
         Ok(Self {
             services,
@@ -122,6 +131,7 @@ impl Supervisor {
             phase: Phase::Starting { next_probe_ms: 0, next_word_ms: STILL_WAITING_MS },
             impatience_from_ms: 0,
             exit: EXIT_DONE,
+            watchdog,
             keeps_consumer: false,
         })
     }
@@ -139,7 +149,7 @@ impl Supervisor {
             self.hear();
             self.reap(now_ms);
             self.start_due(now_ms);
-            if self.console.is_closed() && !self.is_stopping() {
+            if self.console.is_closed() && !self.keeps_consumer && !self.is_stopping() {
                 self.stop(EXIT_DONE, now_ms);
             }
             if self.advance(now_ms) {
@@ -221,8 +231,16 @@ impl Supervisor {
             self.stop(EXIT_FAILED, now_ms);
         } else {
             let wait = self.services[n].plan_restart(death, now_ms);
-            self.say(&format!("{name} {death}; it is started again in {wait:?}"));
+            self.report_failure(n, &format!("{name} {death}; it is started again in {wait:?}"));
         }
+    }
+
+    /// Prints why service `n` does not run, and passes that to the watchdog if the service is the consumer.
+    fn report_failure(&mut self, n: usize, text: &str) {
+        if let Some((_, watchdog)) = self.watchdog.as_ref().filter(|(consumer, _)| *consumer == n) {
+            watchdog.set_process_error(text.to_owned());
+        }
+        self.say(text);
     }
 
     /// Records that broker `n` has died. Returns whether the brokers that have not died yet still form a majority.
@@ -243,7 +261,10 @@ impl Supervisor {
             {
                 let name = service.name.clone();
                 service.make_due(now_ms + SLEEP_MS_MAX);
-                self.say(&format!("{name} cannot be started ({error}); trying again"));
+                self.report_failure(
+                    n,
+                    &format!("{name} cannot be started ({error}); trying again"),
+                );
             }
         }
     }
@@ -365,6 +386,25 @@ impl Supervisor {
         // It does not matter if `poll` is interrupted, because the loop checks all processes and signals anyway.
         let _ = poll(&mut fds, timeout);
     }
+}
+
+/// Starts the watchdog for the consumer among `services`. Returns `None` if the consumer's settings cannot be parsed:
+/// the consumer then reports that itself.
+fn start_watchdog(
+    services: &mut [Service],
+) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
+    let parse = |service: &Service| {
+        let args = Some(service.args()).filter(|args| args[0] == "consumer")?;
+        let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
+        let matches = LogArgs::augment_args(command).try_get_matches_from(args).ok()?;
+        ConsumerArgs::from_arg_matches(&matches).ok()
+    };
+    let consumer = services.iter().enumerate().find_map(|(n, it)| Some((n, parse(it)?)));
+    let Some((n, args)) = consumer else { return Ok(None) };
+    let watchdog = SupervisorWatchdog::start(&args)?;
+    services[n].stdin = Some(watchdog.consumer_stdin()?);
+    services[n].add_args(["--supervised".to_owned()]);
+    Ok(Some((n, watchdog)))
 }
 
 /// Whether a broker answers at this address. A broker that requires a login would refuse a PING and record that in its

@@ -11,7 +11,7 @@ use crate::wire::reply::NoReply;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// None of the brokers could be reached.
-    #[error("no broker answers at {tried}: is one running? start it with `aklight up`")]
+    #[error("no broker answers at {tried}: is one running, and is this its address?")]
     NoBroker {
         /// Each broker that was tried, with the reason.
         tried: String,

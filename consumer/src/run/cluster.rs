@@ -10,6 +10,7 @@ use aklight_common::client::{BrokerInfo, Client, ClientConfig, ClientError, Clus
 use tokio::sync::mpsc;
 
 use super::Shell;
+use super::probe::PartitionProbe;
 use crate::engine::brokers::POLL_EVERY;
 use crate::rules::container::BROKERS;
 use crate::watchdog::{Component, Progress};
@@ -34,9 +35,10 @@ impl Shell {
     }
 }
 
-/// Sends the list of brokers to `states` every few seconds, while the cluster has a leader.
+/// Sends the list of brokers to `states` every few seconds, and checks the partitions, while the cluster has a leader.
 pub(super) async fn poll(
     mut config: ClientConfig,
+    mut probe: PartitionProbe,
     progress: Progress,
     states: mpsc::Sender<Vec<BrokerInfo>>,
 ) {
@@ -50,6 +52,12 @@ pub(super) async fn poll(
                     // If the main loop has not taken the previous list yet, it gets the next one.
                     let _ = states.try_send(cluster.brokers);
                     (error, is_refused) = (None, false);
+                    if let Some(connection) = &mut client {
+                        let failure = probe.check(connection, &cluster.partitions).await;
+                        // After a timeout, the late response would be taken for that of the next request.
+                        client.take_if(|_| failure.is_some());
+                        progress.set_error(Component::Partition, failure);
+                    }
                     break;
                 }
                 Ok(cluster) => {

@@ -13,11 +13,13 @@
 //! An open incident is saved in a file if the disk allows it. A consumer that is restarted, which is how many incidents
 //! end, then reports the recovery and does not report the failure again.
 //!
-//! The watchdog cannot report that its own process or host is gone. The heartbeat URL covers that.
+//! The watchdog cannot report that its own process or host is gone. So `aklight serve` and `aklight up` run it outside
+//! the consumer's process ([`SupervisorWatchdog`]). The heartbeat URL covers the rest.
 
 mod detector;
 mod outbox;
 mod progress;
+mod supervised;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -40,6 +42,7 @@ use crate::rules::{Kind, Severity, duration};
 use detector::{Detector, Transition};
 use outbox::Outbox;
 pub use progress::{Component, Progress};
+pub use supervised::SupervisorWatchdog;
 
 /// How often the watchdog checks the progress.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -54,12 +57,25 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a failed write of the file.
 const SAVE_RETRY: Duration = Duration::from_secs(5);
 
-/// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel other than the
-/// console. A channel whose settings are invalid is left out.
+/// Starts the consumer's own watchdog, or the reports to that of its supervisor. Returns whether the watchdog has a
+/// channel other than the console. A channel whose settings are invalid is left out.
 ///
 /// # Errors
 /// If the thread or its runtime cannot be created.
 pub(crate) fn start(
+    args: &ConsumerArgs,
+    progress: &Progress,
+    clock: &SharedClock,
+) -> std::io::Result<bool> {
+    if !args.supervised {
+        return start_thread(args, progress, clock);
+    }
+    supervised::start_reporting(progress.clone(), Arc::clone(clock))?;
+    Ok(!args.channels.resolve_each(&Patience::default(), clock).0.is_empty())
+}
+
+/// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel.
+fn start_thread(
     args: &ConsumerArgs,
     progress: &Progress,
     clock: &SharedClock,

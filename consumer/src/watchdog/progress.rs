@@ -5,7 +5,8 @@
 //! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
-//! Errors only explain a lack of progress. They never cause a notification by themselves.
+//! There is no progress while a partition refuses records, because the rules for its topics get no samples. Other errors
+//! only explain a lack of progress. They never cause a notification by themselves.
 //!
 //! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
 
@@ -13,19 +14,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use aklight_common::clock::SharedClock;
+use serde::{Deserialize, Serialize};
 
 /// The main loop counts as blocked if it has not run for this long. It normally runs twice a second.
 const BLOCKED_AFTER_MS: u64 = 5_000;
 
 /// A part of the consumer that can fail. If several have failed, the first in this order is the likely cause.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Component {
+    /// The consumer's process, as its supervisor sees it.
+    Process,
     /// The settings and the state file.
     Startup,
     /// The majority of the brokers.
     Cluster,
     /// The lease.
     Lease,
+    /// One of the partitions.
+    Partition,
     /// The main loop and the engine.
     Engine,
     /// The subscription.
@@ -62,7 +68,10 @@ impl Progress {
 
     /// Records that rules were evaluated, by this consumer or by the active one with the same id.
     pub(crate) fn mark_evaluated(&self) {
-        self.state().evaluated_ms = Some(self.clock.monotonic_ms());
+        let mut state = self.state();
+        if !state.errors.contains_key(&Component::Partition) {
+            state.evaluated_ms = Some(self.clock.monotonic_ms());
+        }
     }
 
     /// Records that this consumer can evaluate rules if it has the lease.
@@ -85,6 +94,13 @@ impl Progress {
             Some(error) => self.state().errors.insert(component, error),
             None => self.state().errors.remove(&component),
         };
+    }
+
+    /// Replaces the errors of the components within the consumer's process by one.
+    pub(super) fn replace_errors(&self, component: Component, error: String) {
+        let errors = &mut self.state().errors;
+        errors.retain(|component, _| *component == Component::Process);
+        errors.insert(component, error);
     }
 
     pub(crate) fn evaluated_ms(&self) -> Option<u64> {

@@ -158,6 +158,16 @@ async fn blocked_main_loop() {
     fixture.until_resolved("a blocked main loop").await;
 }
 
+/// The lease is renewed, but the samples of the other partition are refused.
+async fn one_full_partition() {
+    let fixture = Fixture::new().await;
+    let _consumer = fixture.start_evaluating().await;
+    fixture.broker.set_fault(Some(Fault::OnePartitionFull));
+    fixture.until_firing("partition 0 stores no records").await;
+    fixture.broker.set_fault(None);
+    fixture.until_resolved("one full partition").await;
+}
+
 async fn state_that_cannot_be_written() {
     let fixture = Fixture::new().await;
     std::fs::write(fixture.path("offsets"), "a file in the place of the directory").unwrap();
@@ -245,6 +255,7 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         fault_while_muted(Fault::Paused, "has not evaluated").boxed_local(),
         fault_while_muted(Fault::SubscriptionStalled, "delivers no records").boxed_local(),
         blocked_main_loop().boxed_local(),
+        one_full_partition().boxed_local(),
         state_that_cannot_be_written().boxed_local(),
         wrong_settings_and_a_restart().boxed_local(),
         unreachable_channel().boxed_local(),

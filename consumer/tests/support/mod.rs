@@ -13,6 +13,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use aklight_common::partitioner::Partitioner;
 use aklight_common::wire::{self, ErrorCode, ProducerMode, Reply};
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use nix::sys::signal::{Signal, kill};
@@ -79,6 +80,8 @@ pub enum Fault {
     Paused,
     /// Records are refused with `busy`.
     DiskFull,
+    /// The same, but the partition of the leases still accepts them.
+    OnePartitionFull,
     /// Every command is refused with `unauthorized`.
     KeyRevoked,
     /// Commands are answered, but no record is pushed.
@@ -230,6 +233,14 @@ impl Connection {
             }
             wire::Command::ProduceOnce { .. } if fault == Some(Fault::DiskFull) => {
                 self.say(&Reply::Err(ErrorCode::Busy.with("the disk is full")))
+            }
+            // Only the probes of the partitions are sent this way. They are not stored.
+            wire::Command::Produce { topic, key, .. } => {
+                let partition = Partitioner::new(2).route(key);
+                if partition != TURNS && fault == Some(Fault::OnePartitionFull) {
+                    return self.say(&Reply::Err(ErrorCode::Busy.with("the disk is full")));
+                }
+                self.say(&Reply::Ack { topic, offset: Offset(0), partition })
             }
             wire::Command::RegisterConsumer { id, .. } => {
                 self.consumer = (*id).to_owned();

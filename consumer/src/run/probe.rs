@@ -1,0 +1,66 @@
+//! Finds a partition that refuses records while others accept them, as when only one has preallocated space left.
+//!
+//! The lease shows only that its own partition works. A partition whose end offset does not advance may be idle or
+//! broken, so an empty record is written to it. Where samples arrive in every partition, nothing is written.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use aklight_common::client::{Client, ClientError, PartitionInfo};
+use aklight_common::clock::SharedClock;
+use aklight_common::partitioner::Partitioner;
+use aklight_common::wire::ErrorCode;
+use aklight_common::{Offset, PartitionId};
+
+use crate::ConsumerArgs;
+
+/// A partition is probed when it has been idle for this fraction of the watchdog's timeout. With the default timeout,
+/// the notification is then sent within three minutes.
+const TIMEOUT_DIVISOR: u32 = 6;
+
+pub(super) struct PartitionProbe {
+    /// `None` if the consumer stores nothing, or its key may not write the topic.
+    topic: Option<String>,
+    idle_max: Duration,
+    clock: SharedClock,
+    /// The end offset of each partition, and when it was first seen, by the monotonic clock.
+    ends: BTreeMap<PartitionId, (Offset, u64)>,
+}
+
+impl PartitionProbe {
+    pub(super) fn new(args: &ConsumerArgs, clock: SharedClock) -> Self {
+        let topic = args.persistent.then(|| format!("consumers/{}/probe", args.id));
+        let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;
+        Self { topic, idle_max, clock, ends: BTreeMap::new() }
+    }
+
+    /// Returns why a partition stores no records, or `None` if all do.
+    pub(super) async fn check(
+        &mut self,
+        client: &mut Client,
+        partitions: &[PartitionInfo],
+    ) -> Option<String> {
+        let partitioner = Partitioner::new(u32::try_from(partitions.len()).ok()?);
+        for &PartitionInfo { id, end, .. } in partitions {
+            let now_ms = self.clock.monotonic_ms();
+            let seen = self.ends.entry(id).or_insert((end, now_ms));
+            if seen.0 != end {
+                *seen = (end, now_ms);
+            }
+            if Duration::from_millis(now_ms - seen.1) < self.idle_max {
+                continue;
+            }
+            let mut keys = (0..=u16::MAX).map(|number| number.to_string());
+            let key = keys.find(|key| partitioner.route(key.as_bytes()) == id)?;
+            match client.produce(self.topic.as_ref()?, key.as_bytes(), b"").await {
+                Ok(_) => {}
+                Err(ClientError::Refused(error)) if error.code == ErrorCode::Forbidden => {
+                    tracing::warn!(%error, "the watchdog cannot check that idle partitions accept records");
+                    self.topic = None;
+                }
+                Err(error) => return Some(format!("partition {id} stores no records: {error}")),
+            }
+        }
+        None
+    }
+}

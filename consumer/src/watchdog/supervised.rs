@@ -1,0 +1,109 @@
+//! Runs the watchdog in the process that supervises a consumer, so that it also reports a consumer that is suspended or
+//! is killed again and again.
+//!
+//! The consumer's standard input is then a datagram socket. The consumer has no watchdog of its own, and sends a
+//! [`Report`] of its [`Progress`] to that socket twice a second.
+
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+
+use aklight_common::clock::{SharedClock, SystemClock};
+use serde::{Deserialize, Serialize};
+
+use super::{CHECK_EVERY, Component, Progress};
+use crate::ConsumerArgs;
+
+/// The maximum length of a cause in a report, in characters. The errors of a rules file can be longer than a datagram.
+const CAUSE_CHARS_MAX: usize = 2_000;
+
+/// The maximum size of a report. A character takes at most six bytes in JSON.
+const REPORT_BYTES_MAX: usize = 7 * CAUSE_CHARS_MAX;
+
+/// A process that has run for this long is not in a crash loop, so the end of the previous one is no longer the cause.
+const STABLE_AFTER_MS: u64 = 30_000;
+
+/// The state of a consumer since its previous report. Both ends run the same program, so the format may change.
+#[derive(Serialize, Deserialize)]
+struct Report {
+    uptime_ms: u64,
+    has_evaluated: bool,
+    component: Component,
+    cause: String,
+}
+
+/// The watchdog of a consumer that runs in a child process with `--supervised`.
+pub struct SupervisorWatchdog {
+    progress: Progress,
+    consumer_socket: UnixDatagram,
+}
+
+impl SupervisorWatchdog {
+    /// Starts the watchdog's threads, which run until the process exits. `args` are the settings of the consumer.
+    ///
+    /// # Errors
+    /// If a socket, a thread or a runtime cannot be created.
+    pub fn start(args: &ConsumerArgs) -> io::Result<Self> {
+        let clock = SystemClock::shared();
+        let progress = Progress::new(Arc::clone(&clock));
+        let (socket, consumer_socket) = UnixDatagram::pair()?;
+        super::start_thread(args, &progress, &clock)?;
+        let receiver = progress.clone();
+        let thread = std::thread::Builder::new().name("progress".to_owned());
+        thread.spawn(move || receive_reports(&socket, &receiver))?;
+        Ok(Self { progress, consumer_socket })
+    }
+
+    /// Returns the standard input for the consumer's processes.
+    ///
+    /// # Errors
+    /// If no file descriptor is free.
+    pub fn consumer_stdin(&self) -> io::Result<OwnedFd> {
+        self.consumer_socket.try_clone().map(OwnedFd::from)
+    }
+
+    /// Records why the consumer's process does not run. The text becomes the cause in a notification.
+    pub fn set_process_error(&self, error: String) {
+        self.progress.set_error(Component::Process, Some(error));
+    }
+}
+
+fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
+    let mut buffer = vec![0; REPORT_BYTES_MAX];
+    loop {
+        let received = socket.recv(&mut buffer).ok();
+        let report = received.and_then(|bytes| serde_json::from_slice(&buffer[..bytes]).ok());
+        let Some(Report { uptime_ms, has_evaluated, component, cause }) = report else { continue };
+        progress.mark_tick();
+        progress.replace_errors(component, cause);
+        if has_evaluated || uptime_ms >= STABLE_AFTER_MS {
+            progress.set_error(Component::Process, None);
+        }
+        if has_evaluated {
+            progress.mark_evaluated();
+        }
+    }
+}
+
+/// Starts the thread that reports to the supervisor.
+pub(super) fn start_reporting(progress: Progress, clock: SharedClock) -> io::Result<()> {
+    let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
+    // Fails unless standard input is a Unix socket. Nobody would watch this consumer then.
+    socket.peer_addr()?;
+    let mut reported_ms = None;
+    let report = move || {
+        loop {
+            std::thread::sleep(CHECK_EVERY);
+            let evaluated_ms = progress.evaluated_ms();
+            let has_evaluated = std::mem::replace(&mut reported_ms, evaluated_ms) != evaluated_ms;
+            let (component, cause) = progress.cause();
+            let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
+            let report =
+                Report { uptime_ms: clock.monotonic_ms(), has_evaluated, component, cause };
+            // The watchdog treats a lost report as a lack of progress.
+            let _ = serde_json::to_vec(&report).map(|report| socket.send(&report));
+        }
+    };
+    std::thread::Builder::new().name("progress".to_owned()).spawn(report).map(drop)
+}
