@@ -361,6 +361,32 @@ fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat()
 }
 
 #[test]
+fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
+    let (folder, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(folder.path());
+    let mut labelled = point(ms, 7, "");
+    labelled["attributes"] = json!([
+        {"key": "a_b", "value": {"stringValue": "second"}},
+        {"key": "a.b", "value": {"stringValue": "first"}},
+        {"key": "id", "value": {"bytesValue": "AQI="}},
+        {"key": "map", "value": {"kvlistValue": {"values": [{"key": "k", "value": {"intValue": 1}}]}}},
+    ]);
+    let empty = json!({"timeUnixNano": format!("{ms}000000")});
+    let response = export(broker.http, &orders("shop", 2, &[labelled, empty]));
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    let query = r#"orders_total{a_b='first;second',id='AQI=',map='{"k":1}'}"#;
+    assert_eq!(at(broker.http, query, ms), [7.0]);
+
+    let point = json!({"timeUnixNano": format!("{ms}000000"), "explicitBounds": [1], "bucketCounts": [1, 2, 3]});
+    let scope = json!({"metrics": [{"name": "size", "histogram": {"dataPoints": [point]}}]});
+    let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
+    assert_eq!(
+        export(broker.http, &request.to_string())["partialSuccess"]["rejectedDataPoints"],
+        1
+    );
+}
+
+#[test]
 fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     let folder = tempfile::tempdir().expect("a folder");
     let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());

@@ -21,7 +21,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::value::exact;
+use super::value::{check_time_unit, exact};
 
 /// The fields of an object, with their values as JSON text.
 type Object<'a> = BTreeMap<String, &'a RawValue>;
@@ -205,6 +205,7 @@ fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
         }
         // A number in a column of dates or times counts whole units.
         (b'-' | b'0'..=b'9', kind) if kind.is_temporal() => {
+            check_time_unit(json, column)?;
             write_value(out, json, &Field::new(column.name(), DataType::Int64, true))?;
         }
         (b'-' | b'0'..=b'9', _) => out.extend_from_slice(exact(json, column)?.as_bytes()),

@@ -52,6 +52,27 @@ pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
     })
 }
 
+/// Refuses a number that is evidently not in the unit of its column of dates or timestamps. Unix seconds or milliseconds
+/// in a `TIMESTAMP`, which counts nanoseconds, would become a time in January 1970.
+pub fn check_time_unit(number: &str, column: &Field) -> Result<()> {
+    // The timestamps are those from Unix seconds of 1973 to the next coarser unit in the year 2286. The date is the
+    // first day of the year 10000.
+    let (wrong, unit) = match column.data_type() {
+        DataType::Timestamp(TimeUnit::Nanosecond, _) => (1e8..1e16, "nanoseconds"),
+        DataType::Timestamp(TimeUnit::Microsecond, _) => (1e8..1e13, "microseconds"),
+        DataType::Date32 => (2_932_897.0..f64::INFINITY, "days"),
+        _ => return Ok(()),
+    };
+    if number.parse().is_ok_and(|number: f64| wrong.contains(&number)) {
+        return Err(exec_datafusion_err!(
+            "the column {} reads a number as {unit} since 1970, but {number} has another unit. Declare the column as \
+             TIMESTAMP(0) for Unix seconds, as TIMESTAMP(3) for milliseconds, or as BIGINT",
+            column.name()
+        ));
+    }
+    Ok(())
+}
+
 /// Returns the error for a value that does not fit its column.
 pub fn mismatch(column: &Field, reason: impl Display) -> DataFusionError {
     exec_datafusion_err!(
@@ -95,8 +116,10 @@ fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
     let Ok(number) = text.parse::<F>() else { return true };
     let digits = text.trim_start_matches(['-', '+', '0']);
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Into::<f64>::into(number).is_finite()
-            || !text.contains(|it: char| it.is_ascii_digit());
+        let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
+        let (number, is_nonzero) = (number.into(), |it: char| ('1'..='9').contains(&it));
+        // Overflow gives an infinity, and underflow gives zero.
+        return (number.is_finite() && number != 0.0) || !mantissa.contains(is_nonzero);
     }
     // Six digits fit every type. A larger number is written by its exact digits, or by the shortest that identify it.
     let is_written_as = |written: String| written.trim_start_matches('-') == digits;
@@ -106,6 +129,22 @@ fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_in_another_unit_is_refused() {
+        for (kind, number, is_accepted) in [
+            ("Timestamp(ns)", "1700000000", false),
+            ("Timestamp(ns)", "1700000000000000", false),
+            ("Timestamp(ns)", "1700000000000000000", true),
+            ("Timestamp(ns)", "0", true),
+            ("Timestamp(ms)", "1700000000000", true),
+            ("Date32", "20240501", false),
+            ("Date32", "19844", true),
+        ] {
+            let column = Field::new("c", kind.parse().expect("a type"), true);
+            assert_eq!(check_time_unit(number, &column).is_ok(), is_accepted, "{number} as {kind}");
+        }
+    }
 
     #[test]
     fn a_value_is_kept_or_refused() {
@@ -127,6 +166,8 @@ mod tests {
             ("Float64", "9007199254740993", None),
             ("Float64", "1e999", None),
             ("Float32", "16777217", None),
+            ("Float32", "1e-60", None),
+            ("Float32", "0.0e-60", Some("0.0e-60")),
             ("Date32", "2024-05-01 00:00:00", Some("2024-05-01 00:00:00")),
             ("Date32", "2024-05-01T10:00:00", None),
             ("Timestamp(ms)", "2024-05-01 10:00:00.1230+01", Some("2024-05-01 10:00:00.1230+01")),

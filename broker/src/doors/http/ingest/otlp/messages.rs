@@ -6,6 +6,7 @@
 
 use std::str::FromStr;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use prost::Message;
 use serde::de::Error;
@@ -223,7 +224,7 @@ pub struct KeyValue {
     pub value: Option<AnyValue>,
 }
 
-/// The value of an attribute. Maps and byte strings are not decoded, so attributes of these types are left out.
+/// The value of an attribute.
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AnyValue {
@@ -239,6 +240,18 @@ pub struct AnyValue {
     pub double_value: Option<f64>,
     #[prost(message, optional, tag = "5")]
     pub array_value: Option<Array>,
+    #[prost(message, optional, tag = "6")]
+    pub kvlist_value: Option<KeyValueList>,
+    #[prost(bytes = "vec", optional, tag = "7")]
+    #[serde(deserialize_with = "base64")]
+    pub bytes_value: Option<Vec<u8>>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct KeyValueList {
+    #[prost(message, repeated, tag = "1")]
+    pub values: Vec<KeyValue>,
 }
 
 #[derive(Message, Deserialize)]
@@ -294,6 +307,11 @@ fn number<'de, D: Deserializer<'de>, T: FromStr + Default>(json: D) -> Result<T,
 
 fn numbers<'de, D: Deserializer<'de>, T: FromStr>(json: D) -> Result<Vec<T>, D::Error> {
     Ok(Vec::<Number<T>>::deserialize(json)?.into_iter().map(|Number(number)| number).collect())
+}
+
+fn base64<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Vec<u8>>, D::Error> {
+    let bytes = Option::<String>::deserialize(json)?.map(|text| BASE64_STANDARD.decode(text));
+    bytes.transpose().map_err(|_| D::Error::custom("expected bytes in Base64"))
 }
 
 /// The unparsed text of a JSON object. Other JSON values are refused at once, because they could bypass `FIELDS_MAX`,

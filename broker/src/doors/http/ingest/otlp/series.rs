@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use aklight_common::series::{DESCRIPTION_BYTES_MAX, Family, Kind, SeriesError, sanitized};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 use super::messages::{
@@ -86,24 +87,42 @@ pub fn add(
     Ok(())
 }
 
+/// Converts attributes to labels. If several keys become one name, as `a.b` and `a_b` do, their values are joined with
+/// `;` in the order of the keys, as OpenTelemetry's specification of Prometheus compatibility requires.
 fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
-    attributes.into_iter().map(|it| (sanitized(&it.key), text(it))).collect()
+    let mut named: Vec<_> = attributes.into_iter().map(|it| (sanitized(&it.key), it)).collect();
+    named.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
+    let mut labels: Labels<'a> = named.into_iter().map(|(name, it)| (name, text(it))).collect();
+    labels.dedup_by(|(name, value), (first, values)| {
+        if name == first {
+            values.to_mut().extend([";", value]);
+        }
+        name == first
+    });
+    labels
 }
 
 fn text(attribute: &KeyValue) -> Cow<'_, str> {
     match &attribute.value {
         Some(AnyValue { string_value: Some(text), .. }) => text.into(),
-        other => other.as_ref().and_then(json).map_or("".into(), |it| it.to_string().into()),
+        other => match other.as_ref().and_then(json) {
+            Some(Value::String(text)) => text.into(),
+            other => other.map_or("".into(), |it| it.to_string().into()),
+        },
     }
 }
 
 fn json(value: &AnyValue) -> Option<Value> {
     let list = || Some(value.array_value.as_ref()?.values.iter().map(json).collect());
+    let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(json));
+    let map = || Some(value.kvlist_value.as_ref()?.values.iter().map(entry).collect());
     (value.string_value.as_deref().map(Value::from))
         .or(value.bool_value.map(Value::from))
         .or(value.int_value.map(Value::from))
         .or(value.double_value.map(Value::from))
+        .or_else(|| Some(BASE64_STANDARD.encode(value.bytes_value.as_ref()?).into()))
         .or_else(list)
+        .or_else(map)
 }
 
 /// Merges the buckets of an exponential histogram into buckets whose bounds are powers of two. Returns the bound and
@@ -156,7 +175,10 @@ impl Writer<'_> {
                     numbers.aggregation_temporality,
                 );
                 let value = it.as_double.or(it.as_int.map(|number| number as f64));
-                self.point(&origin, [("", None, value.unwrap_or(f64::NAN))])?;
+                match value.or(origin.has_ended.then_some(f64::NAN)) {
+                    Some(value) => self.point(&origin, [("", None, value)])?,
+                    None => self.refuse(&origin, "a point needs asDouble or asInt"),
+                }
             }
         }
         if let Some(histogram) = &metric.histogram {
@@ -167,6 +189,10 @@ impl Writer<'_> {
                     it.flags,
                     histogram.aggregation_temporality,
                 );
+                if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
+                    self.refuse(&origin, "a histogram needs one bucket count more than bounds");
+                    continue;
+                }
                 let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
                 self.histogram(
                     &origin,
@@ -197,6 +223,11 @@ impl Writer<'_> {
             )?;
         }
         Ok(())
+    }
+
+    fn refuse(&mut self, origin: &Origin<'_>, reason: &str) {
+        self.number += 1;
+        self.batch.refusals.add(reason, origin.family.name, [self.number]);
     }
 
     /// Adds a histogram. Each bucket is given as its upper bound and its count, which is not cumulative.
