@@ -189,8 +189,8 @@ export class Access {
       add.reset();
       list.load();
     };
-    const add = form({ id: 'key', fields: [field('Id', { name: 'key', required: true }), rightsField('producer')], button: 'Add key', submit });
-    list.root.append(add, el('small', {}, `A right is a role (${ROLES.join(', ')}), or a permission and a pattern, as in “write metrics/shop/#”.`));
+    const add = form({ id: 'key', fields: [field('Id', { name: 'key', required: true }), rightsField('viewer')], button: 'Add key', submit });
+    list.root.append(add, el('small', {}, `A right is a role (${ROLES.join(', ')}), or a permission and a pattern, as in “write metrics/shop/#”. The key of a host’s agent needs “machine NAME”.`));
     return list;
   }
 
