@@ -358,7 +358,7 @@ fn only_the_gate_of_the_broker_creates_callers() {
 #[test]
 fn the_store_does_nothing_for_a_client_without_a_caller() {
     let admitting = "access admit follow_link gate log_in";
-    let about_the_broker = "addresses cluster_name costly ending events fault is_removed obstacles partitions stats status stopping";
+    let about_the_broker = "addresses cluster_name costly ending events fault is_removed partitions readiness_failures stats status stopping";
     let allowed: Vec<_> = admitting.split(' ').chain(about_the_broker.split(' ')).collect();
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| source.path.starts_with("store/")) {

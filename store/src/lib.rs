@@ -46,8 +46,8 @@ pub use access::{
 pub use cluster::{BrokerStatus, Door, Fault, Faults, GroupStatus, Opened};
 pub use config::StoreConfig;
 pub use control::{
-    AlertingCheck, BrokerState, BrokerView, Change, ClusterView, GroupView, Obstacle,
-    PartitionView, ReplicaView,
+    AlertingCheck, BrokerState, BrokerView, Change, ClusterView, GroupView, PartitionView,
+    ReadinessFailure, ReplicaView,
 };
 pub use costly::{Costly, run_blocking};
 pub use error::{Gap, StoreError};

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_auth::{AccountKind, Directory, Revival};
+use aklight_auth::{AccountKind, Directory, RestoredAccess};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{ProblemKind, RealDisk};
 use anyhow::Context;
@@ -15,7 +15,7 @@ use crate::verify::{Findings, folders::logs};
 
 /// The result of reading all logs of some brokers.
 #[derive(Debug, Default)]
-pub struct Inspection {
+pub struct IntegrityReport {
     /// The number of logs.
     pub logs: u64,
     /// The number of intact records.
@@ -27,9 +27,9 @@ pub struct Inspection {
 }
 
 /// Reads all logs of the brokers, whose folders are relative to `dir`. The brokers may be running.
-pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<Inspection> {
+pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
     use ProblemKind::{Damaged, LostEnd, Missing};
-    let mut inspection = Inspection::default();
+    let mut inspection = IntegrityReport::default();
     for broker in brokers {
         for (_, log) in logs(&dir.join(broker))? {
             let verified = aklight_log::verify(&RealDisk, &log)?;
@@ -55,21 +55,25 @@ pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
 
 /// Returns one line for each credential that is valid in `restored` and not in the broker's folder `replaced`, with
 /// the command that revokes it.
-pub fn revivals(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
+pub fn restored_access(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
     // If the folder is new or damaged, nothing is known about revocations, and every account is listed.
     let replaced = accounts(replaced).unwrap_or_default();
-    let revivals = restored.revivals(&replaced, SystemClock::new().wall_us() / 1_000_000);
-    let line = |(name, revival)| {
-        let (kind, what, command) = match revival {
-            Revival::Account(kind) => (kind, "exists", "remove"),
-            Revival::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
-            Revival::Password => (AccountKind::User, "has the earlier password", "password"),
-            Revival::Sessions => (AccountKind::User, "has earlier sessions or tokens", "logout"),
-            Revival::Permissions(kind) => (kind, "has the earlier permissions", "set"),
+    let restored_access =
+        restored.restored_access(&replaced, SystemClock::new().wall_us() / 1_000_000);
+    let line = |(name, access)| {
+        let (kind, what, command) = match access {
+            RestoredAccess::Account(kind) => (kind, "exists", "remove"),
+            RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
+            RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
+            RestoredAccess::Sessions => {
+                (AccountKind::User, "has earlier sessions or tokens", "logout")
+            }
+            RestoredAccess::Permissions(kind) => (kind, "has the earlier permissions", "set"),
         };
         let kind = kind.name();
-        let flags = if matches!(revival, Revival::Permissions(_)) { " --role …" } else { "" };
+        let flags =
+            if matches!(access, RestoredAccess::Permissions(_)) { " --role …" } else { "" };
         format!("the {kind} {name} {what}: aklight {kind}s {command} {name}{flags}")
     };
-    revivals.into_iter().map(line).collect()
+    restored_access.into_iter().map(line).collect()
 }

@@ -143,7 +143,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         let open = OpenOptions::new().read(true).open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
-    let Unpacked { inspection, revivals } = unpack::unpack(file, dir, args.replace)?;
+    let Unpacked { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
     let mut out = anstream::stdout();
     writeln!(
         out,
@@ -161,13 +161,13 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
              certificate (`aklight secret ca`) again."
         )?;
     }
-    if !revivals.is_empty() {
+    if !restored_access.is_empty() {
         writeln!(
             out,
             "WARNING: users and keys are now as they were at the time of the backup. If you revoked any of the \
              following since then, run its command as soon as AKLight has started:"
         )?;
-        revivals.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
+        restored_access.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
     }
     let heading = match inspection.has_damaged_state {
         true => {

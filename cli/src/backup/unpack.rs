@@ -21,7 +21,7 @@ use nix::unistd::syncfs;
 use tar::Archive;
 
 use super::folders::{OFFSETS, brokers, identity, names};
-use super::inspection::{Inspection, accounts, inspect, revivals};
+use super::inspection::{IntegrityReport, accounts, inspect, restored_access};
 
 /// The name of the temporary folder into which a backup is unpacked. It is created inside the target
 /// folder.
@@ -37,9 +37,9 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Unpacked {
     /// The size of the logs, and their damage.
-    pub inspection: Inspection,
+    pub inspection: IntegrityReport,
     /// The credentials that the restore makes valid, each with the command that revokes it.
-    pub revivals: BTreeSet<String>,
+    pub restored_access: BTreeSet<String>,
 }
 
 /// Restores the backup into `dir`. If `replace` is set, the backup replaces the existing data.
@@ -125,12 +125,14 @@ fn unpack_beside(file: impl Read, dir: &Path, beside: &Path) -> anyhow::Result<U
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
     let mut unpacked =
-        Unpacked { inspection: inspect(beside, &brokers)?, revivals: BTreeSet::new() };
+        Unpacked { inspection: inspect(beside, &brokers)?, restored_access: BTreeSet::new() };
     for broker in &brokers {
         let folder = beside.join(broker);
         refuse_beside_others(&folder)?;
         match accounts(&folder) {
-            Ok(restored) => unpacked.revivals.extend(revivals(&restored, &dir.join(broker))),
+            Ok(restored) => {
+                unpacked.restored_access.extend(restored_access(&restored, &dir.join(broker)))
+            }
             Err(error) => {
                 unpacked.inspection.has_damaged_state = true;
                 unpacked.inspection.damage.add(format!("{error:#}"));

@@ -34,7 +34,7 @@ use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{self, AlertingCheck, Change, ClusterView, Obstacle, PartitionView};
+use crate::control::{self, AlertingCheck, Change, ClusterView, PartitionView, ReadinessFailure};
 use crate::error::StoreError;
 use crate::partition::Outcome;
 use crate::read::newest;
@@ -57,8 +57,11 @@ pub struct Access {
 
 impl Store {
     /// Returns the reasons why this broker is not ready. The list is empty if it is.
-    pub async fn obstacles(self: &Arc<Self>, alerting: AlertingCheck) -> Vec<Obstacle> {
-        control::obstacles(self, alerting).await
+    pub async fn readiness_failures(
+        self: &Arc<Self>,
+        alerting: AlertingCheck,
+    ) -> Vec<ReadinessFailure> {
+        control::readiness_failures(self, alerting).await
     }
 
     /// Returns the handle through which a client's requests reach this store.

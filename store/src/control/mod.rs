@@ -39,7 +39,7 @@ pub use disk_errors::{report_disk_error, save_disk_error};
 pub use keeper::keep;
 pub use level::{allow_accounts, allow_headers, allow_queues, allow_states};
 pub use moves::keep_queues;
-pub use ready::{AlertingCheck, Obstacle, obstacles};
+pub use ready::{AlertingCheck, ReadinessFailure, readiness_failures};
 pub use states::{keep_states, store_wills};
 pub use topics::change_topic;
 pub use view::{

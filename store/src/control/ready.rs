@@ -18,7 +18,7 @@ const CONSUMER_TIMEOUT_US: u64 = 20_000_000;
 
 /// A reason why a broker is not ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct ReadinessFailure {
     /// The kind of problem. The text names no file, account or host, so it may be shown without a login.
     pub summary: &'static str,
     /// What is affected, and the cause.
@@ -37,8 +37,11 @@ pub enum AlertingCheck {
 }
 
 /// Returns the reasons why this broker is not ready; empty if it is.
-pub async fn obstacles(store: &Arc<Store>, alerting: AlertingCheck) -> Vec<Obstacle> {
-    let mut obstacles = write_obstacles(store);
+pub async fn readiness_failures(
+    store: &Arc<Store>,
+    alerting: AlertingCheck,
+) -> Vec<ReadinessFailure> {
+    let mut failures = write_failures(store);
     if alerting != AlertingCheck::Skip {
         let (permit, store) = (store.readiness.clone().lock_owned().await, store.clone());
         let checked = off_the_runtime(move || {
@@ -48,18 +51,18 @@ pub async fn obstacles(store: &Arc<Store>, alerting: AlertingCheck) -> Vec<Obsta
         let unreadable = |error| Some(format!("the consumers' records cannot be read: {error}"));
         let summary = "alerting is down: no consumer is evaluating rules";
         let problem = checked.await.unwrap_or_else(unreadable);
-        obstacles.extend(problem.map(|detail| Obstacle { summary, detail }));
+        failures.extend(problem.map(|detail| ReadinessFailure { summary, detail }));
     }
-    obstacles
+    failures
 }
 
-fn write_obstacles(store: &Store) -> Vec<Obstacle> {
-    let mut obstacles = Vec::new();
-    let mut add = |summary, detail| obstacles.push(Obstacle { summary, detail });
+fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
+    let mut failures = Vec::new();
+    let mut add = |summary, detail| failures.push(ReadinessFailure { summary, detail });
     if store.is_removed(store.broker) {
         let detail = "it stops when no group needs it".to_owned();
         add("this broker was removed from the cluster", detail);
-        return obstacles;
+        return failures;
     }
     for group in groups(store) {
         if let Some(error) = group.status().failed {
@@ -88,7 +91,7 @@ fn write_obstacles(store: &Store) -> Vec<Obstacle> {
             add("writes are refused: a partition has no leader", detail);
         }
     }
-    obstacles
+    failures
 }
 
 /// The part of a record in `consumers/{id}` that the check needs.

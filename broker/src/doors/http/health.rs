@@ -1,7 +1,7 @@
 //! Replies to health checks, and shows the latest events.
 
 use aklight_store::events::Event;
-use aklight_store::{AlertingCheck, Obstacle};
+use aklight_store::{AlertingCheck, ReadinessFailure};
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
@@ -78,12 +78,12 @@ pub(super) async fn ready(
         Ok(None) => AlertingCheck::IfKnown,
     };
     // A closed broker omits the details. This route needs no credential, and they name files and consumers.
-    let line = |Obstacle { summary, detail }| match shared.gate.is_open() {
+    let line = |ReadinessFailure { summary, detail }| match shared.gate.is_open() {
         true => format!("{summary} ({detail})"),
         false => summary.to_owned(),
     };
     let mut reasons: Vec<_> = match shared.started.get() {
-        Some(store) => store.obstacles(alerting).await.into_iter().map(line).collect(),
+        Some(store) => store.readiness_failures(alerting).await.into_iter().map(line).collect(),
         None => vec!["this broker is starting: /debug/events says what it waits for".to_owned()],
     };
     reasons.dedup();

@@ -5,7 +5,7 @@ use crate::directory::Directory;
 
 /// What an account gains when a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Revival {
+pub enum RestoredAccess {
     /// The account exists only in the backup.
     Account(AccountKind),
     /// A key has another secret in the backup.
@@ -22,31 +22,33 @@ impl Directory {
     /// Returns what is valid in this directory and not in `replaced`, with the name of the account. Sessions that
     /// have expired at `now` (Unix seconds) are ignored.
     #[must_use]
-    pub fn revivals(&self, replaced: &Self, now: u64) -> Vec<(String, Revival)> {
-        let mut revivals = Vec::new();
+    pub fn restored_access(&self, replaced: &Self, now: u64) -> Vec<(String, RestoredAccess)> {
+        let mut restored_access = Vec::new();
         for account in self.accounts() {
             let Account { name, kind, .. } = &**account;
-            let mut add = |revival| revivals.push((name.clone(), revival));
+            let mut add = |access| restored_access.push((name.clone(), access));
             let Some(other) = replaced.account(name).filter(|other| other.kind == *kind) else {
-                add(Revival::Account(*kind));
+                add(RestoredAccess::Account(*kind));
                 continue;
             };
             if account.generation != other.generation {
                 add(match kind {
-                    AccountKind::Key => Revival::Secret,
-                    AccountKind::User if account.password == other.password => Revival::Sessions,
-                    AccountKind::User => Revival::Password,
+                    AccountKind::Key => RestoredAccess::Secret,
+                    AccountKind::User if account.password == other.password => {
+                        RestoredAccess::Sessions
+                    }
+                    AccountKind::User => RestoredAccess::Password,
                 });
             }
             if account.rights != other.rights {
-                add(Revival::Permissions(*kind));
+                add(RestoredAccess::Permissions(*kind));
             }
         }
         for session in self.sessions() {
             if session.until > now && replaced.session(&session.id).is_none() {
-                revivals.push((session.name.clone(), Revival::Sessions));
+                restored_access.push((session.name.clone(), RestoredAccess::Sessions));
             }
         }
-        revivals
+        restored_access
     }
 }
