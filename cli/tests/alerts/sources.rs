@@ -265,3 +265,19 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
         assert!(found[0]["text"].as_str().is_some_and(|it| it.contains(text)), "{found}");
     }
 }
+
+#[test]
+fn a_busy_counter_is_compared_by_its_growth_within_the_window() {
+    let totals: Vec<_> = (0..600).map(|second| (second, second.min(500).to_string())).collect();
+    let payloads: Vec<_> = totals.iter().map(|(second, total)| (*second, &**total)).collect();
+    assert_eq!(timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads), []);
+    let sent = timeline("fire = '< 60'\nincrease = '2m'", "a/b", &payloads);
+    assert!(matches!(sent[..], [(560..=563, Kind::Fired)]), "{sent:?}");
+}
+
+#[test]
+fn a_total_that_is_no_longer_sent_has_stalled() {
+    let payloads = [(0, "1"), (10, "2"), (50, "3"), (300, "4")];
+    let sent = timeline("fire = '< 1'\nincrease = '1m'", "a/b", &payloads);
+    assert_eq!(sent, [(110, Kind::Fired), (300, Kind::Resolved), (360, Kind::Fired)]);
+}

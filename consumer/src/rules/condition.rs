@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::threshold::{Comparison, Threshold};
 use crate::sample::Sample;
 
-/// The maximum number of separate increases that are stored for a counter, such as a container's restart count. Beyond
-/// this limit, older increases are merged, because no rule needs each of them separately.
-const STEPS_MAX: usize = 64;
+/// The number of parts into which the window of a counter is divided. The increases within one part are stored as one,
+/// so an increase leaves the window up to one part late.
+const GROWTH_PARTS: u64 = 64;
 
 /// The condition under which a rule fires.
 #[derive(Debug, Clone, PartialEq)]
@@ -203,26 +203,28 @@ impl Measured {
 /// The growth of a counter. If a value is lower than the one before, the counter was reset: the value becomes the new
 /// baseline and does not count as growth.
 ///
-/// Invariant: the stored increases (`steps`) are in the order of time, and there are at most `STEPS_MAX`.
+/// Invariant: the stored increases (`steps`) are in the order of time, and there are at most `GROWTH_PARTS` + 1.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Growth {
     last: Option<f64>,
     steps: Vec<(u64, f64)>,
+    /// The time of the first value.
+    #[serde(default)]
+    began_ms: u64,
 }
 
 impl Growth {
     /// Adds a value of the counter and returns its growth within the last `window_ms`.
     pub fn take(&mut self, at_ms: u64, value: f64, window_ms: u64) -> f64 {
-        if let Some(last) = self.last
-            && value > last
-        {
-            if self.steps.len() == STEPS_MAX {
-                // `steps`, the list of the counter's increases, is full, so the two oldest are merged. The sum gets the
-                // later of their times, so that no increase drops out of the time window too early.
-                let (_, by) = self.steps.remove(0);
-                self.steps[0].1 = saturating_add(self.steps[0].1, by);
+        match self.last {
+            None => self.began_ms = at_ms,
+            Some(last) if value > last => {
+                let part_ms = window_ms.div_ceil(GROWTH_PARTS).max(1);
+                let merged = self.steps.pop_if(|(ms, _)| *ms / part_ms == at_ms / part_ms);
+                let before = merged.map_or(0.0, |(_, by)| by);
+                self.steps.push((at_ms, saturating_add(before, saturating_add(value, -last))));
             }
-            self.steps.push((at_ms, saturating_add(value, -last)));
+            Some(_) => {}
         }
         self.last = Some(value);
         self.steps.retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
@@ -236,6 +238,12 @@ impl Growth {
         recent.fold(0.0, |sum, (_, by)| saturating_add(sum, *by))
     }
 
+    /// Whether the counter has been observed for the whole window before `at_ms`.
+    #[must_use]
+    pub fn covers(&self, at_ms: u64, window_ms: u64) -> bool {
+        at_ms.saturating_sub(self.began_ms) >= window_ms
+    }
+
     /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::take`] for a series of the type counter,
     /// which falls only when it starts again at 0.
     pub fn detect_reset(&mut self, value: f64) {
@@ -244,6 +252,7 @@ impl Growth {
 
     /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.
     pub fn clock_set(&mut self, by_ms: i64) {
+        self.began_ms = self.began_ms.saturating_add_signed(by_ms);
         for (step_ms, _) in &mut self.steps {
             *step_ms = step_ms.saturating_add_signed(by_ms);
         }
@@ -384,7 +393,7 @@ mod tests {
         for n in 0..1000_u32 {
             last = growth.take(n.into(), n.into(), 10_000);
         }
-        assert!(growth.steps.len() <= STEPS_MAX);
+        assert!(growth.steps.len() as u64 <= GROWTH_PARTS + 1);
         assert!((last - 999.0).abs() < 1e-9, "{last}");
     }
 }

@@ -334,7 +334,8 @@ fn hold_last_value(
     watching_since_ms: u64,
 ) -> Option<(TopicState, Option<Change>)> {
     let Condition::Measured(measured) = &rule.condition else { return None };
-    let is_idle = before.phase == Phase::Ok && !before.told;
+    let is_increase = matches!(measured.window, Some(Window::Increase(_)));
+    let is_idle = before.phase == Phase::Ok && !before.told && !is_increase;
     if !before.irregular || is_idle {
         return None;
     }
@@ -344,13 +345,12 @@ fn hold_last_value(
     let run = Run { at_ms, now_ms, told_ms: now_ms, measured, gap_ms: 0 };
     let mut after = before.clone();
     let kind = match measured.window {
-        _ if before.phase == Phase::Ok => None,
         Some(Window::Increase(window_ms)) => {
             after.value = before.growth.within(at_ms, window_ms);
             let seen = Seen::Number(after.value);
             run.step(&mut after, measured.fire.holds(seen), measured.clear.holds(seen))
         }
-        None if measured.fire.is_equality() => {
+        None if measured.fire.is_equality() && before.phase != Phase::Ok => {
             let clears = before.clear_since_ms > 0;
             run.step(&mut after, !before.is_firing(), clears)
         }
@@ -383,6 +383,10 @@ struct Run<'a> {
 impl Run<'_> {
     fn step(&self, state: &mut TopicState, fires: bool, clears: bool) -> Option<Kind> {
         let Measured { for_ms, clear_for_ms, .. } = *self.measured;
+        // A young counter has not grown yet, which does not mean that it has stalled.
+        let is_too_young = matches!(self.measured.window, Some(Window::Increase(window_ms))
+            if !state.growth.covers(self.at_ms, window_ms) && self.measured.fire.holds(Seen::Number(0.0)));
+        let fires = fires && !is_too_young;
         let well_ms = self.at_ms.saturating_sub(state.ended_ms);
         if well_ms > WELL_MS_MAX {
             state.ended_ms = 0;

@@ -111,7 +111,8 @@ impl Book {
             for (rule, state) in states.iter_mut().filter(|(rule, _)| !is_silence(rule)) {
                 if has_stopped(state) {
                     let change = end(state, STOPPED, now_ms);
-                    (state.phase, state.told) = (Phase::Ok, false);
+                    // The last value no longer holds either, so time alone cannot fire the rule again.
+                    (state.phase, state.told, state.irregular) = (Phase::Ok, false, false);
                     verdicts.extend(change.map(|change| verdict(rule, topic, change)));
                 }
             }
