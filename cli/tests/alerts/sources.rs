@@ -281,3 +281,21 @@ fn a_total_that_is_no_longer_sent_has_stalled() {
     let sent = timeline("fire = '< 1'\nincrease = '1m'", "a/b", &payloads);
     assert_eq!(sent, [(110, Kind::Fired), (300, Kind::Resolved), (360, Kind::Fired)]);
 }
+
+#[test]
+fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
+    for keys in ["absent = '90s'", "fire = '== OPEN'\nfor = '90s'"] {
+        let mut consumer = Harness::new(&rule("#", keys), 0);
+        consumer.record(0, "home/door", b"OPEN");
+        for second in 1..300 {
+            match second % 50 {
+                0 => consumer.engine.watch(Some(START_MS + second * SECOND)),
+                41 => consumer.engine.watch(None),
+                _ => {}
+            }
+            consumer.tick(second * SECOND);
+        }
+        let times: Vec<_> = consumer.sent.iter().map(|(at_ms, _)| at_ms / SECOND).collect();
+        assert_eq!(times, [110], "{keys}");
+    }
+}

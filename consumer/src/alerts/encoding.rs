@@ -197,6 +197,8 @@ pub(super) mod tests {
                 told: true,
                 sample_ms: 8,
                 heard_ms: 9,
+                unheard_ms: 10,
+                checked_ms: 0,
                 interval_ms: 60_000,
                 irregular: true,
                 skipped: 0,

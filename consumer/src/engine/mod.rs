@@ -272,7 +272,7 @@ impl Engine {
     }
 
     /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected. Rules that
-    /// fire on missing samples do not count any silence before that time.
+    /// fire on missing samples do not count the time during which it was not.
     pub fn watch(&mut self, since_ms: Option<u64>) {
         self.watching_since_ms = since_ms;
     }

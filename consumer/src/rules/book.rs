@@ -161,6 +161,8 @@ impl Book {
         }
         for (topic, states) in &mut self.topics {
             for (rule, state) in states {
+                (state.unheard_ms, state.checked_ms) =
+                    (state.unheard_ms(now_ms, watching_since_ms), now_ms);
                 let (after, change) = on_tick(rule, state, now_ms, watching_since_ms);
                 *state = after;
                 verdicts.extend(change.map(|change| verdict(rule, topic, change)));

@@ -167,7 +167,7 @@ pub fn on_sample(
     let Reading { at_ms, late, waited, interval_ms, irregular, is_counter, value, seen } = reading;
     let elapsed_ms = now_ms.saturating_sub(before.heard_ms);
     let mut after = TopicState { heard_ms: now_ms, interval_ms, irregular, ..before.clone() };
-    (after.missed, after.skipped) = (0, 0);
+    (after.missed, after.skipped, after.unheard_ms) = (0, 0, 0);
     // `told_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`waited`), it is the time of the measurement instead of the current time.
     let told_ms = if waited { at_ms.min(now_ms) } else { now_ms };
@@ -253,8 +253,7 @@ pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Chan
 }
 
 /// Judges a topic when time has passed without a new sample. `watching_since_ms` is the time at which
-/// the consumer became able to receive samples. Silence before that time does not count, because the
-/// consumer itself was cut off.
+/// the consumer last became able to receive samples: see [`TopicState::unheard_ms`].
 #[must_use]
 pub fn on_tick(
     rule: &Rule,
@@ -340,7 +339,7 @@ fn hold_last_value(
         return None;
     }
     // The value may have changed while the consumer could not receive samples, so that time does not count.
-    let held_ms = now_ms.saturating_sub(before.heard_ms.max(watching_since_ms));
+    let held_ms = before.unheard_ms(now_ms, watching_since_ms);
     let at_ms = before.sample_ms.saturating_add(held_ms);
     let run = Run { at_ms, now_ms, told_ms: now_ms, measured, gap_ms: 0 };
     let mut after = before.clone();

@@ -49,6 +49,12 @@ pub struct TopicState {
     pub sample_ms: u64,
     /// When the last sample arrived, by the consumer's clock.
     pub heard_ms: u64,
+    /// For how long the consumer could have received a sample since then, up to `checked_ms`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unheard_ms: u64,
+    /// When `unheard_ms` was last increased, by the consumer's clock.
+    #[serde(skip)]
+    pub checked_ms: u64,
     /// The time between two samples of the topic, as the samples themselves say, or 0 if it is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
@@ -102,6 +108,7 @@ impl TopicState {
     /// Shifts the timestamps that were taken from the consumer's clock, after that clock was changed by `by_ms`.
     pub fn clock_set(&mut self, by_ms: i64) {
         self.heard_ms = self.heard_ms.saturating_add_signed(by_ms);
+        self.checked_ms = self.checked_ms.saturating_add_signed(by_ms);
         if let Phase::Firing { since_ms, said_ms } = &mut self.phase {
             *since_ms = since_ms.saturating_add_signed(by_ms);
             *said_ms = said_ms.saturating_add_signed(by_ms);
@@ -180,13 +187,19 @@ impl TopicState {
         matches!(self.phase, Phase::Firing { .. })
     }
 
-    /// Whether the topic counts as silent. The time without a sample must be at least `after_ms`, and also
-    /// at least `INTERVALS_MISSED` sampling intervals. Silence before `watching_since_ms` does not count,
-    /// because this consumer could not receive samples then.
+    /// Returns for how long the consumer has been able to receive a sample since the last one. It has been able to
+    /// without interruption since `watching_since_ms`. An outage neither counts nor starts the count again.
+    #[must_use]
+    pub fn unheard_ms(&self, now_ms: u64, watching_since_ms: u64) -> u64 {
+        let from_ms = self.heard_ms.max(self.checked_ms).max(watching_since_ms);
+        self.unheard_ms.saturating_add(now_ms.saturating_sub(from_ms))
+    }
+
+    /// Whether the topic counts as silent. [`Self::unheard_ms`] must be at least `after_ms`, and also at least
+    /// `INTERVALS_MISSED` sampling intervals.
     #[must_use]
     pub fn is_silent(&self, after_ms: u64, now_ms: u64, watching_since_ms: u64) -> bool {
-        let unheard_ms = now_ms.saturating_sub(self.heard_ms.max(watching_since_ms));
-        unheard_ms >= self.silence_ms(after_ms)
+        self.unheard_ms(now_ms, watching_since_ms) >= self.silence_ms(after_ms)
     }
 
     /// Returns how long a topic must be silent before a rule reports missing samples. This is the rule's own
