@@ -1,7 +1,7 @@
 //! Containers that fail periodically, under the built-in rules. Replies of a container engine pass through the
 //! producer's collector, and its records through the consumer's rule engine. The clock is injected.
 
-use std::io::{PipeReader, PipeWriter, Read as _};
+use std::io::{PipeReader, PipeWriter, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
@@ -122,6 +122,26 @@ impl Pipeline {
         self.event(Some(Action::Start));
     }
 
+    /// The container exits with code 1 and is not restarted.
+    fn exit(&mut self) {
+        self.inspected["State"] = json!({"Status": "exited", "ExitCode": 1,
+            "FinishedAt": timestamp(self.at_ms), "StartedAt": self.inspected["State"]["StartedAt"]});
+        self.event(Some(Action::Die(Some(1))));
+    }
+
+    fn remove(&mut self) {
+        let (now, id) = (self.now(), self.inspected["Id"].as_str().expect("an id").to_owned());
+        let destroyed = Happening { action: Action::Destroy, ts_ms: now.wall_ms };
+        self.containers.take(News::Happened(id, destroyed), now, &mut self.lines);
+    }
+
+    /// Starts a new container of the same name.
+    fn create(&mut self) {
+        self.inspected["Id"] = json!(format!("{:x}", self.at_ms));
+        self.inspected["State"] = json!({"Status": "running", "StartedAt": timestamp(self.at_ms)});
+        self.event(Some(Action::Start));
+    }
+
     /// Advances the clock by one interval, measures the container, and delivers all records.
     fn measure(&mut self, memory_percent: u64) {
         self.at_ms += INTERVAL_MS;
@@ -132,6 +152,8 @@ impl Pipeline {
         self.containers.tick(now, &mut self.lines);
         self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
         let mut bytes = [0; 1 << 15];
+        // Without a container there is no line, and the read would block.
+        self.pipe.1.write_all(b"\n").expect("written");
         let length = self.pipe.0.read(&mut bytes).expect("read");
         for line in bytes[..length].split(|byte| *byte == b'\n') {
             if let Some(Said::Record(mut record)) = parse_line(line) {
@@ -212,6 +234,26 @@ fn flapping_health_of_any_period_sends_at_most_three_notifications() {
 #[test]
 fn an_unhealthy_crash_loop_of_any_period_sends_at_most_three_notifications() {
     check_all_periods(Fault::UnhealthyThenCrash);
+}
+
+#[test]
+fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
+    for (period_s, is_removed_at_once) in [10, 30, 70, 240, 600].map(|s| [(s, true), (s, false)]).concat() {
+        let (mut pipeline, half_ms) = (Pipeline::new(), period_s * SECOND / 2);
+        while pipeline.at_ms < 30 * MINUTE {
+            pipeline.run_stable(half_ms);
+            pipeline.exit();
+            pipeline.run_stable(if is_removed_at_once { 0 } else { half_ms });
+            pipeline.remove();
+            pipeline.run_stable(if is_removed_at_once { half_ms } else { 0 });
+            pipeline.create();
+        }
+        pipeline.remove();
+        pipeline.run_stable(13 * MINUTE);
+        let states: Vec<_> = pipeline.consumer.sent.iter().map(|(_, it)| state(it)).collect();
+        let transcript = pipeline.consumer.transcript();
+        assert_eq!(states, ["firing", "resolved"], "{period_s} s, {is_removed_at_once}: {transcript}");
+    }
 }
 
 #[test]

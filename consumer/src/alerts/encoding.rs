@@ -207,6 +207,7 @@ pub(super) mod tests {
                 clear_since_ms: 11,
                 ended_ms: 12,
                 relapse_ms: 13,
+                removed_ms: 14,
                 reminder_owed: true,
                 growth: grown(),
                 mean: Mean::default(),

@@ -13,6 +13,7 @@
 
 mod brokers;
 mod inhibition;
+mod removal;
 mod stopped;
 pub mod warnings;
 
@@ -41,8 +42,6 @@ pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 /// because an alert about an alert would cause an endless chain of alerts.
 const OWN_TOPICS: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
-/// The reason why an alert ends when its container is removed.
-const REMOVED: &str = "the container was removed";
 /// When a container is renamed, the alerts under its old name end with this reason.
 const RENAMED: &str = "the container was renamed";
 /// The reason why an alert ends when its machine is removed.
@@ -141,7 +140,7 @@ impl Book {
         let sample = counted.as_ref().unwrap_or(sample);
         let mut verdicts = Vec::new();
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
-            state.skipped = state.skipped.saturating_add(1);
+            (state.skipped, state.removed_ms) = (state.skipped.saturating_add(1), 0);
             let Some(reading) = Reading::of(rule, sample, now_ms) else { continue };
             let (after, change) = on_sample(rule, state, reading, now_ms);
             *state = after;
@@ -159,7 +158,10 @@ impl Book {
             let change = end_unheard(&state, RULE_GONE, now_ms);
             verdicts.extend(change.map(|change| verdict(&rule, &topic, change)));
         }
-        for (topic, states) in &mut self.topics {
+        self.topics.retain(|topic, states| {
+            if removal::is_removed(states) {
+                return removal::end_held(topic, states, now_ms, &mut verdicts);
+            }
             for (rule, state) in states {
                 (state.unheard_ms, state.checked_ms) =
                     (state.unheard_ms(now_ms, watching_since_ms), now_ms);
@@ -167,7 +169,8 @@ impl Book {
                 *state = after;
                 verdicts.extend(change.map(|change| verdict(rule, topic, change)));
             }
-        }
+            true
+        });
         self.end_silent(now_ms, watching_since_ms, &mut verdicts);
         self.end_series(now_ms, watching_since_ms, &mut verdicts);
         verdicts
@@ -210,12 +213,6 @@ impl Book {
         (verdicts, mistakes)
     }
 
-    /// Removes a container with its labels and alert states. Returns the alerts that end because of that.
-    pub fn remove(&mut self, container: &Container, now_ms: u64) -> Vec<Verdict> {
-        self.containers.remove(container);
-        self.end_all(&self.topics_of(container), REMOVED, now_ms)
-    }
-
     /// Removes a machine that people no longer want to watch, with its containers and all their states. Returns the
     /// alerts that end because of that.
     pub fn forget_machine(&mut self, producer: &str, now_ms: u64) -> Vec<Verdict> {
@@ -236,7 +233,7 @@ impl Book {
         // The topics are sorted, so those of one machine, and those of one container, are adjacent.
         let (mut machines, mut containers) = (0, 0);
         let (mut machine, mut container) = (None, None);
-        for topic in self.topics.keys() {
+        for (topic, _) in self.topics.iter().filter(|(_, states)| !removal::is_removed(states)) {
             let (this_machine, this_container) = (machine_of(topic.as_str()), container_of(topic));
             machines += usize::from(this_machine.is_some() && this_machine != machine);
             containers += usize::from(this_container.is_some() && this_container != container);

@@ -84,6 +84,9 @@ pub struct TopicState {
     /// the alert fired soon after the previous alert had ended.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub relapse_ms: u64,
+    /// When the topic's container was removed, by the consumer's clock, or 0 if it exists.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub removed_ms: u64,
     /// Whether a reminder was held back, for example by a mute, and must be sent later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reminder_owed: bool,
@@ -109,6 +112,9 @@ impl TopicState {
     pub fn clock_set(&mut self, by_ms: i64) {
         self.heard_ms = self.heard_ms.saturating_add_signed(by_ms);
         self.checked_ms = self.checked_ms.saturating_add_signed(by_ms);
+        if self.removed_ms > 0 {
+            self.removed_ms = self.removed_ms.saturating_add_signed(by_ms).max(1);
+        }
         if let Phase::Firing { since_ms, said_ms } = &mut self.phase {
             *since_ms = since_ms.saturating_add_signed(by_ms);
             *said_ms = said_ms.saturating_add_signed(by_ms);
@@ -171,7 +177,7 @@ impl TopicState {
 
     /// Returns when the problem began, by the consumer's clock. `now_ms` is the time of the newest sample by that
     /// clock.
-    pub(super) fn since_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(in crate::rules) fn since_ms(&self, now_ms: u64) -> Option<u64> {
         match self.phase {
             Phase::Ok => None,
             Phase::Pending { since_ms } => {
