@@ -290,6 +290,9 @@ impl Shell {
             SubscriptionEvent::Refused(error) if is_final(&error) => {
                 bail!("the broker refused: {error}")
             }
+            SubscriptionEvent::Refused(error) if error.code == ErrorCode::Forbidden => {
+                self.drop_forbidden_patterns().await;
+            }
             // The subscription itself logs a denial of access once and tries again.
             SubscriptionEvent::Refused(error) if error.code.is_denial() => {}
             SubscriptionEvent::Refused(error) => warn!(%error, "the broker refused"),

@@ -2,6 +2,7 @@
 //! consumer can take over from it. See [`Left`].
 
 use aklight_common::client::{Client, ClientConfig, ClientError};
+use aklight_common::wire::ErrorCode;
 use aklight_common::{Pattern, PatternError};
 
 use crate::alerts::actions;
@@ -35,7 +36,11 @@ pub(crate) async fn read(
     let mut heard = Vec::new();
     awaited.push(Pattern::new(STATES)?);
     for pattern in awaited {
-        heard.extend(client.last(&pattern).await?);
+        match client.last(&pattern).await {
+            // The consumer reports the rule when its subscription is denied.
+            Err(ClientError::Refused(error)) if error.code == ErrorCode::Forbidden => {}
+            last => heard.extend(last?),
+        }
     }
     heard.retain(|message| followed.iter().any(|it| it.matches(message.topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;

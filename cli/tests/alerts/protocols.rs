@@ -99,6 +99,27 @@ fn produce(port: u16, topic: &str, value: &str) {
 }
 
 #[test]
+fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (rules, line) = (dir.path().join("rules.toml"), free_port());
+    let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
+        { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
+    std::fs::write(&rules, text).expect("written");
+    let mut serve = aklight(&["serve", "--closed", &format!("--dir={}", dir.path().display())]);
+    serve.env("AKLIGHT_LISTEN", format!("127.0.0.1:{line}")).env("AKLIGHT_RULES", &rules);
+    serve.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", line + 70));
+    serve.env("AKLIGHT_DOCKER", "off");
+    let mut serve = Running::start(serve);
+    serve.wait_for(&["THRESHOLD", "any-memory"]);
+    wait_until("doctor names the rule", || {
+        let mut doctor = aklight(&["doctor", &format!("--http=127.0.0.1:{}", line + 70)]);
+        doctor.env("AKLIGHT_CLUSTER_SECRET_FILE", dir.path().join("data/cluster.secret"));
+        let output = doctor.output().expect("ran");
+        String::from_utf8_lossy(&output.stdout).contains("may not read $SYS/audit")
+    });
+}
+
+#[test]
 fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     let dir = tempfile::tempdir().expect("a folder");
     let rules = dir.path().join("rules.toml");

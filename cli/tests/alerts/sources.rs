@@ -299,3 +299,12 @@ fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
         assert_eq!(times, [110], "{keys}");
     }
 }
+
+#[test]
+fn the_consumer_reports_a_rule_that_it_does_not_add() {
+    let mut consumer = Harness::new("", 0);
+    let action = json!({"action": "add_rule", "rule": "r", "match": "a", "fire": "= 1"});
+    consumer.record(0, "actions/alerts", action.to_string().as_bytes());
+    let warnings = consumer.engine.watching().rule_warnings;
+    assert!(matches!(&warnings[..], [it] if it.error && it.text.contains("rule r was not added")));
+}

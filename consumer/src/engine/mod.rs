@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use aklight_common::client::Message;
-use aklight_common::{Offset, PartitionId, Topic};
+use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -107,6 +107,10 @@ pub struct Engine {
     /// The built-in rules and the rules from the rules file. Rules that users added at run time are not included.
     of_file: Vec<Rule>,
     subscriptions: Subscriptions,
+    /// The patterns of rules that the consumer's key may not read.
+    forbidden: Vec<Pattern>,
+    /// Why the rule that a user added last is not in force, if it is not.
+    rejection: Option<String>,
     context: Context,
     names: Names,
     /// The machines that users have removed from monitoring and that have sent no samples since.
@@ -167,6 +171,8 @@ impl Engine {
             parts,
             of_file,
             subscriptions: Subscriptions::Current,
+            forbidden: Vec::new(),
+            rejection: None,
             context: Context::default(),
             names,
             forgotten: HashSet::new(),
@@ -287,7 +293,7 @@ impl Engine {
             containers,
             rules: self.rules().len(),
             rule_names: self.rules().iter().take(NAMES_MAX).map(|rule| rule.name.clone()).collect(),
-            rule_warnings: self.parts.book.warnings(),
+            rule_warnings: self.rule_warnings(),
             channels: std::iter::once(Channel::Console).chain(outlets).collect(),
             added: self.parts.memory.rules.clone(),
             mutes: muted(&self.parts.memory.mutes),

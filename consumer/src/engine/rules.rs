@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use aklight_common::Pattern;
 use tracing::{info, warn};
 
 use super::Engine;
 use crate::alerts::Action;
 use crate::rules::added::{ADDED_MAX, Added};
+use crate::rules::book::warnings::{RuleWarning, WARNINGS_MAX};
 use crate::rules::{Rule, Rules};
 
 /// Whether the rules have changed since the consumer subscribed. New rules may need additional topics.
@@ -22,6 +24,31 @@ impl Engine {
     #[must_use]
     pub fn rules(&self) -> &[Arc<Rule>] {
         self.parts.book.rules()
+    }
+
+    /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
+    pub fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
+        let patterns = self.rules().iter().map(|rule| &rule.pattern);
+        patterns.filter(|pattern| !self.forbidden.contains(pattern))
+    }
+
+    /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
+    pub fn forbid(&mut self, pattern: Pattern) {
+        warn!(%pattern, "the consumer's key may not read these topics, so their rules cannot fire");
+        self.forbidden.push(pattern);
+    }
+
+    /// Returns the warnings about rules that cannot fire, errors first.
+    pub(super) fn rule_warnings(&self) -> Vec<RuleWarning> {
+        let forbidden = self.rules().iter().filter(|rule| self.forbidden.contains(&rule.pattern));
+        let forbidden = forbidden.map(|rule| {
+            let Rule { name, pattern, .. } = &**rule;
+            format!(
+                "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or give the key that right and restart the consumer"
+            )
+        });
+        let errors = forbidden.chain(self.rejection.clone()).map(|text| RuleWarning::new(&text, true));
+        errors.chain(self.parts.book.warnings()).take(WARNINGS_MAX).collect()
     }
 
     /// Replaces the rules and the quiet hours that came from the rules file.
@@ -41,19 +68,20 @@ impl Engine {
     /// Adds or removes a rule.
     pub(super) fn change_rules(&mut self, action: Action) {
         let known = &mut self.parts.memory.rules;
+        self.rejection = None;
         match action {
             Action::AddRule(added) => {
-                if let Err(mistake) = added.read() {
-                    warn!(rule = added.rule, by = added.by, "the rule is not added: {mistake}");
+                let others = known.iter().filter(|known| known.rule != added.rule).count();
+                let is_full = (others >= ADDED_MAX).then(|| {
+                    format!("there are already {ADDED_MAX} added rules: write it in a rules file")
+                });
+                if let Some(reason) = added.read().err().or(is_full) {
+                    let text = format!("rule {} was not added: {reason}", added.rule);
+                    warn!(by = added.by, "{text}");
+                    self.rejection = Some(text);
                     return;
                 }
                 known.retain(|known| known.rule != added.rule);
-                if known.len() >= ADDED_MAX {
-                    warn!(
-                        "there are already {ADDED_MAX} added rules: write this one in a rules file"
-                    );
-                    return;
-                }
                 info!(rule = added.rule, fire = added.fire, by = added.by, "a rule is added");
                 known.push(added);
             }
@@ -68,6 +96,7 @@ impl Engine {
     }
 
     fn use_rules(&mut self) {
+        self.forbidden.clear();
         self.parts.book.replace(together(&self.of_file, &self.parts.memory.rules));
         self.unwritten.soon();
     }

@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use aklight_common::Pattern;
-use aklight_common::client::Subscription;
+use aklight_common::client::{Client, ClientError, FetchRequest, Subscription};
+use aklight_common::wire::ErrorCode;
+use aklight_common::{Offset, Pattern};
 use anyhow::bail;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -86,7 +87,7 @@ impl Shell {
     /// lease records are always included, because they show that the subscription works.
     pub(super) fn followed(&self) -> Vec<Pattern> {
         let mut followed = self.args.patterns.clone();
-        let of_rules = self.engine.rules().iter().map(|rule| rule.pattern.clone());
+        let of_rules = self.engine.readable_patterns().cloned();
         // The samples of brokers are not stored, and a key need not have the right to read their topics.
         let of_rules = of_rules.filter(|pattern| {
             !self.args.names_patterns() && !pattern.as_str().starts_with(BROKERS)
@@ -98,6 +99,23 @@ impl Shell {
             }
         }
         followed
+    }
+
+    /// Finds the patterns of rules that the consumer's key may not read, and subscribes without them. The broker ends
+    /// a subscription if one of its patterns is denied, so a single rule would otherwise stop all others.
+    pub(super) async fn drop_forbidden_patterns(&mut self) {
+        let Ok(mut client) = Client::connect(self.config.clone()).await else { return };
+        for pattern in self.subscribed.iter().filter(|it| !self.args.patterns.contains(it)) {
+            // A request beyond the end of the log reads nothing.
+            let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
+            let request = FetchRequest { pattern, offset, partition: None, max: 1, wait_ms: 0 };
+            if let Err(ClientError::Refused(error)) = client.fetch(&request).await
+                && error.code == ErrorCode::Forbidden
+            {
+                self.engine.forbid(request.pattern);
+            }
+        }
+        self.subscribe_anew().await;
     }
 
     fn subscribe(&mut self) {

@@ -22,7 +22,7 @@ const EXCLUDED: [&str; 5] =
 const SKIPPED_MAX: u32 = 10;
 
 /// The maximum number of warnings, and of characters in each. They are part of a record that is written every 4 s.
-const WARNINGS_MAX: usize = 20;
+pub(crate) const WARNINGS_MAX: usize = 20;
 const TEXT_CHARS_MAX: usize = 500;
 
 static BUILT_IN: LazyLock<Vec<Rule>> = LazyLock::new(|| defaults().list);
@@ -34,6 +34,12 @@ pub struct RuleWarning {
     pub text: String,
     /// Whether the rule is certainly wrong. Otherwise its source may be quiet, or only some topics lack the field.
     pub error: bool,
+}
+
+impl RuleWarning {
+    pub(crate) fn new(text: &str, error: bool) -> Self {
+        Self { text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(), error }
+    }
 }
 
 /// The topics that a rule has matched.
@@ -88,7 +94,6 @@ impl Book {
         }
         let mut warnings: Vec<_> = by_name.values().filter_map(Matches::warning).collect();
         warnings.sort_by_key(|warning| !warning.error);
-        warnings.truncate(WARNINGS_MAX);
         warnings
     }
 }
@@ -123,6 +128,6 @@ impl Matches<'_> {
             );
             (text, skipped.len() == *count)
         };
-        Some(RuleWarning { text: shorten(&text, TEXT_CHARS_MAX, |_| 1).into_owned(), error })
+        Some(RuleWarning::new(&text, error))
     }
 }

@@ -120,12 +120,17 @@ impl Action {
         if rule == "+" {
             return Err(Problem::nonsense("a rule that is added needs a name, not +"));
         }
-        let number = fire.trim_start_matches(['<', '>', '=']).trim();
-        if number.len() == fire.trim().len() || !number.parse().is_ok_and(f64::is_finite) {
+        let mut signs = [">=", "<=", "==", "!=", ">", "<"].into_iter();
+        let number = signs.find_map(|sign| fire.trim_start().strip_prefix(sign));
+        if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
             return Err(Problem::nonsense("fire must be a comparison with a number, as in > 80"));
         }
-        if r#for.as_ref().is_some_and(|lasts| humantime::parse_duration(lasts).is_err()) {
-            return Err(Problem::nonsense("for must be a duration, as in 5m"));
+        let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
+        if !r#for.as_deref().is_none_or(is_duration) {
+            return Err(Problem::nonsense("for must be a duration above 0, as in 5m"));
+        }
+        if !matches!(severity.as_deref(), None | Some("info" | "warning" | "critical")) {
+            return Err(Problem::nonsense("severity must be info, warning or critical"));
         }
         Ok(())
     }
@@ -190,6 +195,9 @@ mod tests {
             (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"x"}"#, "duration"),
             (r#"{"action":"mute","rule":"a","match":"a","until":2000,"fire":"> 1"}"#, "only for"),
             (r#"{"action":"unmute","rule":"a","match":"a","for":"5m"}"#, "only for"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"=> 1"}"#, "comparison"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"0s"}"#, "above 0"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","severity":"x"}"#, "info"),
             (r#"{"action":"shout","rule":"a","match":"a"}"#, "unknown variant"),
             (r#"{"action":"mute","rule":"a","match":"a"}"#, "set until"),
             (r#"{"action":"mute","rule":"a","match":"a","until":1000}"#, "in the past"),
