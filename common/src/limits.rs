@@ -1,5 +1,9 @@
 //! Limits that more than one crate must agree on, each with its reason.
 
+/// The maximum size of a record of `actions/alerts`, in bytes. A consumer repeats mutes and added rules in its lease
+/// record, which must stay below the limit of a record. The HTTP API accepts 4 KiB, and adds the time and the account.
+pub const ACTION_BYTES_MAX: usize = 4_400;
+
 /// The maximum length of a line of the protocol, in bytes, not counting the newline. A broker uses this
 /// limit unless `--max-line` sets another one. Source: PROTOCOL.md.
 pub const LINE_BYTES_MAX: usize = 1 << 20;

@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use aklight_common::text::shorten;
 use serde::Serialize;
 
 use crate::alerts::actions::Mute;
@@ -13,6 +14,9 @@ use crate::rules::book::warnings::RuleWarning;
 
 /// The maximum number of mutes that a consumer reports. If there are more, those that end last are reported.
 const MUTES_MAX: usize = 100;
+
+/// The maximum length of each text of a reported mute, in characters. The state of an older release may hold longer ones.
+const TEXT_CHARS_MAX: usize = 300;
 
 /// The maximum number of rule names that a consumer reports.
 pub const NAMES_MAX: usize = 100;
@@ -81,12 +85,13 @@ pub struct Muted {
 pub fn muted(mutes: &[Mute]) -> Vec<Muted> {
     let mut mutes: Vec<_> = mutes.iter().collect();
     mutes.sort_by_key(|mute| std::cmp::Reverse(mute.until_ms));
+    let short = |text: &str| shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned();
     let shown = mutes.into_iter().take(MUTES_MAX).map(|mute| Muted {
-        rule: mute.rule.clone(),
+        rule: short(&mute.rule),
         r#match: mute.pattern.to_string(),
-        by: mute.by.clone(),
+        by: short(&mute.by),
         until: mute.until_ms,
-        reason: mute.reason.clone(),
+        reason: short(&mute.reason),
     });
     shown.collect()
 }

@@ -8,6 +8,7 @@
 //!
 //! This module does no I/O. An action that cannot be understood is refused with an error that says what to write.
 
+use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +107,9 @@ pub enum ActionError {
         "it is not a valid action ({0}): write {{\"action\":\"acknowledge\",\"rule\":\"+\",\"match\":\"#\",\"by\":\"me\"}}"
     )]
     Form(String),
+    /// A record above [`ACTION_BYTES_MAX`].
+    #[error("an action has at most {ACTION_BYTES_MAX} bytes")]
+    TooLong,
     /// A `match` field that is not a valid pattern.
     #[error("its 'match' is not a valid pattern: {0}")]
     Pattern(String),
@@ -150,6 +154,9 @@ impl Action {
     /// # Errors
     /// [`ActionError`].
     pub fn parse(payload: &[u8], now_ms: Option<u64>) -> Result<Self, ActionError> {
+        if payload.len() > ACTION_BYTES_MAX {
+            return Err(ActionError::TooLong);
+        }
         let record: Record = serde_json::from_slice(payload)
             .map_err(|error| ActionError::Form(error.to_string()))?;
         let Record { action, rule, pattern, by, ts, until, reason, fire, r#for, severity } = record;

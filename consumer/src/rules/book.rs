@@ -38,6 +38,9 @@ pub const TOPICS_MAX: usize = 100_000;
 /// topics for each container.
 pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
+/// The maximum size of the labels of one container. The producer sends no more. Source: MONITORING.md.
+const LABEL_BYTES_MAX: usize = 2_400;
+
 /// The prefixes of the topics that consumers and people write to. Rules do not judge these topics,
 /// because an alert about an alert would cause an endless chain of alerts.
 const OWN_TOPICS: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
@@ -180,6 +183,10 @@ impl Book {
     /// error message for each mistake in new labels.
     pub fn label(&mut self, labels: Labels, now_ms: u64) -> (Vec<Verdict>, Vec<String>) {
         let Labels { container, labels } = labels;
+        if labels.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>() > LABEL_BYTES_MAX {
+            let mistake = format!("container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes");
+            return (Vec::new(), vec![mistake]);
+        }
         let known = self.containers.get(&container);
         let same = known.map_or(labels.is_empty(), |known| known.labels == labels);
         if same || (known.is_none() && self.containers.len() >= CONTAINERS_MAX) {

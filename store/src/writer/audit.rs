@@ -3,8 +3,8 @@
 //! Every protocol can write them, so the writer audits them, and not a protocol server. MONITORING.md describes the
 //! topics. Only clients with an account are audited.
 
+use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::record::Record;
-use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::error::StoreError;
@@ -21,11 +21,6 @@ pub struct AuditedWrite {
     pub payload: Option<Vec<u8>>,
 }
 
-#[derive(Deserialize)]
-struct ConsumerStatus {
-    state: String,
-}
-
 /// Whether records of this topic may be audited. This check is cheap.
 #[inline]
 pub fn is_audited_topic(topic: &str) -> bool {
@@ -37,7 +32,7 @@ pub fn is_audited_topic(topic: &str) -> bool {
 /// Returns what to write for a record of `account`, or `None` if the record is not audited.
 ///
 /// # Errors
-/// When an action is not a JSON object, so that its author cannot be set.
+/// When an action is not a JSON object, so that its author cannot be set, or is too long.
 pub fn audited_write(
     account: &str,
     record: &Record<'_>,
@@ -46,7 +41,8 @@ pub fn audited_write(
     if topic == ACTIONS {
         return audited_action(account, payload).map(Some);
     }
-    let is_forgotten = |status: ConsumerStatus| status.state == "forgotten";
+    // The payload is parsed as consumers do, for which the last of two fields with one name counts.
+    let is_forgotten = |status: Value| status["state"] == "forgotten";
     let forgets = is_audited_topic(topic)
         && (topic.starts_with(MACHINES) || serde_json::from_slice(payload).is_ok_and(is_forgotten));
     Ok(forgets.then(|| AuditedWrite { action: format!("forget {topic}"), payload: None }))
@@ -62,6 +58,33 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     let [action, rule, pattern] = ["action", "rule", "match"]
         .map(|name| fields.get(name).and_then(Value::as_str).unwrap_or("?"));
     let until = fields.get("until").map(|until| format!(" until {until}")).unwrap_or_default();
-    let action = format!("act on alerts: {action} {rule} for {pattern}{until}");
-    Ok(AuditedWrite { action, payload: Some(Value::Object(fields).to_string().into_bytes()) })
+    // A mute lasts for `until` minus `ts`, so `until` alone would not show its end.
+    let ts = fields.get("ts").filter(|_| !until.is_empty()).map(|ts| format!(" from {ts}"));
+    let action =
+        format!("act on alerts: {action} {rule} for {pattern}{until}{}", ts.unwrap_or_default());
+    let payload = Value::Object(fields).to_string().into_bytes();
+    if payload.len() > ACTION_BYTES_MAX {
+        let text = format!("a record of {ACTIONS} has at most {ACTION_BYTES_MAX} bytes");
+        return Err(StoreError::Invalid(text));
+    }
+    Ok(AuditedWrite { action, payload: Some(payload) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn audit(topic: &str, payload: &str) -> Result<Option<String>, StoreError> {
+        let write = audited_write("ada", &Record::new(topic, b"", payload.as_bytes()))?;
+        Ok(write.map(|write| write.action))
+    }
+
+    #[test]
+    fn the_audit_log_shows_what_a_consumer_will_do() {
+        let forget = audit("consumers/c", r#"{"state":"x","state":"forgotten"}"#);
+        assert_eq!(forget.expect("valid").as_deref(), Some("forget consumers/c"));
+        let mute = audit(ACTIONS, r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#);
+        assert!(mute.expect("valid").is_some_and(|action| action.ends_with("until 9 from 0")));
+        assert!(audit(ACTIONS, &format!(r#"{{"reason":"{}"}}"#, "x".repeat(5000))).is_err());
+    }
 }
