@@ -285,7 +285,11 @@ impl Supervisor {
             if let Some(Some(cost)) = cost_failing.note(self.cost.read(now, children)) {
                 let (tally, outbox) = (self.intake.tally(), &self.intake.outbox);
                 let cost = match tally.engine_error.as_str() {
-                    "" => cost,
+                    "" => cost.with("engine_lost", 0_u64),
+                    // A host without containers may have no engine at all.
+                    error if tally.containers > 0 => {
+                        cost.with("engine_lost", 1_u64).with("engine_error", error)
+                    }
                     error => cost.with("engine_error", error),
                 };
                 let cost = cost

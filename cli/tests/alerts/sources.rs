@@ -322,3 +322,18 @@ fn long_actions_and_labels_do_not_reach_the_state() {
     consumer.tick(SECOND);
     assert_eq!(kinds(&consumer), []);
 }
+
+#[test]
+fn a_container_engine_that_no_longer_answers_is_one_incident() {
+    let mut consumer = Harness::new(aklight_consumer::rules::DEFAULTS, 0);
+    for second in (0..600).step_by(10) {
+        let cost = match second {
+            100..400 => json!({"value": 1, "engine_lost": 1, "engine_error": "connection refused"}),
+            _ => json!({"value": 1, "engine_lost": 0}),
+        };
+        consumer.record(second * SECOND, "metrics/docker/vm/cost", cost.to_string().as_bytes());
+        consumer.tick(second * SECOND);
+    }
+    assert_eq!(kinds(&consumer), [Kind::Fired, Kind::Resolved]);
+    assert!(consumer.transcript().contains("connection refused"), "{}", consumer.transcript());
+}

@@ -91,7 +91,7 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
 fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
     let more = match metric {
         Metric::State => "state health exit_code oom_killed failed",
-        Metric::Cost => "bytes containers dropped refused engine_error",
+        Metric::Cost => "bytes containers dropped refused engine_error engine_lost",
         _ => "",
     };
     metric.about().fields.iter().copied().chain(more.split_whitespace())
