@@ -200,6 +200,17 @@ impl Series {
     }
 }
 
+/// The flag of a sample that only repeats the last value of its source.
+pub const REPEATED: &str = "repeated";
+
+/// The flag of a sample whose `interval_ms` is assumed, because its series is new.
+pub const INTERVAL_ASSUMED: &str = "interval_assumed";
+
+/// Adds the field `"name":true` to the payload that begins at `start` in `out`.
+pub fn set_flag(out: &mut Vec<u8>, start: usize, name: &str) {
+    out.splice(start + 1..start + 1, format!("\"{name}\":true,").into_bytes());
+}
+
 fn put(out: &mut Vec<u8>, before: &str, value: &impl Serialize) {
     out.extend_from_slice(before.as_bytes());
     // Writing a plain value to memory cannot fail.

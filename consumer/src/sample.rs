@@ -26,8 +26,9 @@ const OWN_FORMAT: [&str; 4] = ["metrics/docker/", "info/docker/", "events/docker
 /// another unit, which would stretch or shrink a rule's durations a thousandfold.
 const UNIX_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
 
-/// The longest interval that a broker estimates for a pushed series. The real interval may be any longer time.
-const ESTIMATED_INTERVAL_MS_MAX: u64 = 300_000;
+/// A series with a longer interval is irregular. A broker estimates at most twice this interval, whatever the real gap
+/// was, and lowers the estimate by an eighth with each early sample.
+const REGULAR_INTERVAL_MS_MAX: u64 = 150_000;
 
 /// A measured sample.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,6 +45,8 @@ pub struct Sample {
     pub interval_ms: u64,
     /// Whether the source's interval is unknown, so that a gap between two samples does not mean that any are missing.
     pub irregular: bool,
+    /// Whether the sample only repeats the last value of a source that has sent nothing since.
+    pub repeated: bool,
     /// The number in the field `value`, or 0 if there is none.
     pub value: f64,
     /// The unit of the number. It may be empty.
@@ -87,7 +90,12 @@ impl Sample {
         }
         sample.at_ms = sample.at_ms.filter(|ms| UNIX_MS.contains(ms));
         // A series always states an interval, which may be the limit of the estimate. Other sources may state none.
-        sample.irregular = interval_ms == is_series.then_some(ESTIMATED_INTERVAL_MS_MAX);
+        let has_flag = |name| is_series && sample.flag(name) == Some(true);
+        let is_rare = |ms| is_series && ms > REGULAR_INTERVAL_MS_MAX;
+        (sample.irregular, sample.repeated) = (
+            has_flag(series::INTERVAL_ASSUMED) || interval_ms.is_none_or(is_rare),
+            has_flag(series::REPEATED),
+        );
         Ok(sample)
     }
 
@@ -115,7 +123,7 @@ impl Sample {
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
         let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default();
         let unit = unit.chars().take(UNIT_CHARS_MAX).collect();
-        Self { at_ms, late, waited: late, interval_ms, irregular: false, value, unit, fields }
+        Self { at_ms, late, waited: late, interval_ms, irregular: false, repeated: false, value, unit, fields }
     }
 
     /// Returns a field. If no field has this exact name, each dot selects a nested field or an element of a list.

@@ -337,3 +337,14 @@ fn a_container_engine_that_no_longer_answers_is_one_incident() {
     assert_eq!(kinds(&consumer), [Kind::Fired, Kind::Resolved]);
     assert!(consumer.transcript().contains("connection refused"), "{}", consumer.transcript());
 }
+
+#[test]
+fn a_repeated_value_is_no_sign_of_life_and_a_new_series_may_be_rare() {
+    const TOPIC: &str = "metrics/series/job/-/beat/0123456789abcdef";
+    let repeat = r#"{"repeated":true,"value":1,"interval_ms":15000}"#;
+    let mut payloads = vec![(0, r#"{"value":1,"interval_ms":15000}"#)];
+    payloads.extend((15..600).step_by(15).map(|second| (second, repeat)));
+    assert_eq!(timeline("absent = '1m'", TOPIC, &payloads), [(60, Kind::Fired)]);
+    let first = r#"{"interval_assumed":true,"value":1,"interval_ms":60000}"#;
+    assert_eq!(timeline("fire = '== 1'", TOPIC, &[(0, first)]), [(0, Kind::Fired)]);
+}

@@ -144,6 +144,9 @@ impl Book {
         let mut verdicts = Vec::new();
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
             (state.skipped, state.removed_ms) = (state.skipped.saturating_add(1), 0);
+            if sample.repeated && is_silence(rule) && state.heard_ms > 0 {
+                continue;
+            }
             let Some(reading) = Reading::of(rule, sample, now_ms) else { continue };
             let (after, change) = on_sample(rule, state, reading, now_ms);
             *state = after;

@@ -9,7 +9,8 @@
 //! | `s` | the gauge `name`: the number of different values in the last second |
 //!
 //! Each series has the label `job="statsd"`, and its label `instance` is the producer's name. Series that have changed
-//! are sent once a second (a flush), and all series every 15 seconds. Lines that cannot be used are counted in
+//! are sent once a second (a flush), and all series every 15 seconds. A sample that only repeats a value is marked, so
+//! that rules with `absent` can fire. Lines that cannot be used are counted in
 //! `statsd_refused_lines_total`.
 //!
 //! A new series other than a gauge begins with a sample of 0, dated at the previous flush. Without it, rules and
@@ -20,13 +21,13 @@ use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, Series, sanitized};
+use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, REPEATED, Series, sanitized, set_flag};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use super::{Outlet, exported};
+use super::{Outlet, exported, sample_record};
 
 const FLUSH: Duration = Duration::from_secs(1);
 const FLUSHES_FOR_ALL: u32 = 15;
@@ -45,8 +46,11 @@ const BOUNDS: [&str; 12] =
 /// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
 const MEMBERS_MAX: usize = 100_000;
 
-/// Series with their values. `None` marks the end of a series.
-type Samples = Vec<(Series, Option<f64>)>;
+/// The maximum number of tags in a line. Each costs time for every series that the line updates.
+const TAGS_MAX: usize = 64;
+
+/// Series with their values, and whether no line has arrived since the previous sample. `None` ends a series.
+type Samples = Vec<(Series, Option<f64>, bool)>;
 
 struct Table {
     producer: String,
@@ -83,9 +87,14 @@ pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
     tokio::spawn(async move {
         while let Some(batches) = to_send.recv().await {
             for (ts_ms, samples) in batches {
-                let samples: Vec<_> =
-                    samples.iter().map(|(series, value)| (series, *value)).collect();
-                outlet.send(&samples, ts_ms, FLUSH * FLUSHES_FOR_ALL).await;
+                let records = samples.iter().map(|(series, value, is_repeat)| {
+                    let mut record = sample_record(series, *value, ts_ms, FLUSH * FLUSHES_FOR_ALL);
+                    if *is_repeat {
+                        set_flag(&mut record.payload, 0, REPEATED);
+                    }
+                    record
+                });
+                outlet.send_records(records.collect()).await;
             }
         }
     });
@@ -156,12 +165,21 @@ impl Table {
             );
         }
         let tags: Vec<_> = tags.iter().map(|(name, text)| (exported(name), *text)).collect();
-        // DogStatsD packs several values into one line.
-        let mut values = text.splitn(if kind == "s" { 1 } else { usize::MAX }, ':');
-        values.try_for_each(|text| self.value(&name, kind, text, weight, tags.clone()))
+        if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
+            return None;
+        }
+        if kind == "s" {
+            let member = self.members.hasher().hash_one((&name, &tags, text));
+            let is_new = self.members.len() < MEMBERS_MAX && self.members.insert(member);
+            let cell = self.cell(&name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
+            (cell.is_set, cell.value) = (true, cell.value + f64::from(is_new));
+            return Some(());
+        }
+        self.numbers(&name, kind, text, weight, tags)
     }
 
-    fn value(
+    /// Adds the numbers of a line. DogStatsD packs several into one line, and each series is looked up once for all.
+    fn numbers(
         &mut self,
         name: &str,
         kind: &str,
@@ -169,8 +187,9 @@ impl Table {
         weight: f64,
         mut tags: Vec<(&str, &str)>,
     ) -> Option<()> {
-        let value = if kind == "s" { 0.0 } else { text.parse::<f64>().ok()? };
-        if name.is_empty() || !(value * weight).is_finite() {
+        let values: Vec<f64> = text.split(':').map(|it| it.parse().ok()).collect::<Option<_>>()?;
+        let (count, sum) = (values.len() as f64 * weight, values.iter().sum::<f64>() * weight);
+        if !sum.is_finite() {
             return None;
         }
         let mut add = |ending: &str, kind, tags: &[(&str, &str)], amount: f64| {
@@ -178,39 +197,27 @@ impl Table {
             self.cell(&name, kind, tags, PER_SOURCE_MAX).map(|cell| cell.value += amount)
         };
         match kind {
-            "c" if value >= 0.0 => add("_total", Kind::Counter, &tags, value * weight),
-            "g" if text.starts_with(['+', '-']) => add("", Kind::Gauge, &tags, value),
+            "c" if values.iter().all(|it| *it >= 0.0) => add("_total", Kind::Counter, &tags, sum),
             "g" => {
-                self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX).map(|cell| cell.value = value)
+                let cell = self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
+                for (text, value) in text.split(':').zip(values) {
+                    cell.value = value + if text.starts_with(['+', '-']) { cell.value } else { 0.0 };
+                }
+                Some(())
             }
-            "h" | "d" => add("_count", Kind::Summary, &tags, weight).and(add(
-                "_sum",
-                Kind::Summary,
-                &tags,
-                value * weight,
-            )),
+            "h" | "d" => {
+                add("_count", Kind::Summary, &tags, count).and(add("_sum", Kind::Summary, &tags, sum))
+            }
             "ms" => {
-                let seconds = value / 1000.0;
-                add("_seconds_count", Kind::Histogram, &tags, weight)?;
-                add("_seconds_sum", Kind::Histogram, &tags, seconds * weight)?;
+                add("_seconds_count", Kind::Histogram, &tags, count)?;
+                add("_seconds_sum", Kind::Histogram, &tags, sum / 1000.0)?;
                 BOUNDS.into_iter().try_for_each(|bound| {
                     tags.push(("le", bound));
-                    let is_within = bound.parse().is_ok_and(|bound| seconds <= bound);
-                    add(
-                        "_seconds_bucket",
-                        Kind::Histogram,
-                        &tags,
-                        if is_within { weight } else { 0.0 },
-                    )?;
+                    let bound: f64 = bound.parse().ok()?;
+                    let within = values.iter().filter(|ms| **ms / 1000.0 <= bound).count();
+                    add("_seconds_bucket", Kind::Histogram, &tags, within as f64 * weight)?;
                     tags.pop().map(drop)
                 })
-            }
-            "s" => {
-                let member = self.members.hasher().hash_one((name, &tags, text));
-                let is_new = self.members.len() < MEMBERS_MAX && self.members.insert(member);
-                let cell = self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
-                (cell.is_set, cell.value) = (true, cell.value + f64::from(is_new));
-                Some(())
             }
             _ => None,
         }
@@ -239,7 +246,7 @@ impl Table {
     /// Returns the initial samples of the totals that were created since the last call.
     fn take_zeros(&mut self) -> Samples {
         let zero = |cell: &mut Cell| {
-            std::mem::take(&mut cell.needs_zero).then(|| (cell.series.clone(), Some(0.0)))
+            std::mem::take(&mut cell.needs_zero).then(|| (cell.series.clone(), Some(0.0), false))
         };
         self.cells.values_mut().filter_map(zero).collect()
     }
@@ -252,7 +259,7 @@ impl Table {
         self.cells.retain(|_, cell| {
             let goes_on = cell.idle < IDLE_FLUSHES_MAX;
             if is_for_all || !goes_on || cell.idle <= u32::from(cell.is_set) {
-                samples.push((cell.series.clone(), goes_on.then_some(cell.value)));
+                samples.push((cell.series.clone(), goes_on.then_some(cell.value), cell.idle > 0));
             }
             cell.idle += 1;
             cell.value = if cell.is_set { 0.0 } else { cell.value };
@@ -270,7 +277,7 @@ mod tests {
 
     fn flushed(table: &mut Table, packet: &str) -> Vec<String> {
         table.take(packet.as_bytes());
-        let show = |(series, value): (Series, Option<f64>)| {
+        let show = |(series, value, _): (Series, Option<f64>, bool)| {
             let mut read: Description =
                 serde_json::from_slice(&series.payload(1, None, 1)).expect("JSON");
             read.labels.retain(|name, _| name != "job" && name != "instance");
@@ -296,6 +303,20 @@ mod tests {
         }
         let wrong = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
         assert_eq!(flushed(table, wrong), ["statsd_refused_lines_total{} 7"]);
+    }
+
+    #[test]
+    fn a_line_with_too_many_tags_is_refused() {
+        let line = format!("x:1|ms|#{}", ":,".repeat(TAGS_MAX + 1));
+        assert_eq!(flushed(&mut Table::new("p".to_owned()), &line), ["statsd_refused_lines_total{} 1"]);
+    }
+
+    #[test]
+    fn only_a_sample_without_a_new_line_is_a_repeat() {
+        let mut table = Table::new("p".to_owned());
+        table.take(b"beat:1|c");
+        let samples = (0..FLUSHES_FOR_ALL).flat_map(|_| table.flush());
+        assert_eq!(samples.map(|(.., is_repeat)| is_repeat).collect::<Vec<_>>(), [false, true]);
     }
 
     #[test]

@@ -377,6 +377,9 @@ impl Points {
             last = Some((point.ts_ms, interval_ms));
             let start = out.len();
             self.series.put_payload(out, point.ts_ms, point.value, interval_ms);
+            if self.is_new && interval_ms > INTERVAL_MS_FIRST / 2 {
+                series::set_flag(out, start, series::INTERVAL_ASSUMED);
+            }
             if let Some(id) = point.delta {
                 deltas.push(id);
                 deltas.drain(..deltas.len().saturating_sub(DELTAS_KEPT));
