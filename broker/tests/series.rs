@@ -387,6 +387,55 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
 }
 
 #[test]
+fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    for (name, body, value) in [
+        ("nested", r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(), 42.0),
+        ("seconds", format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000), 21.5),
+        ("digits", "7.3739881123282665".to_owned(), 7.373_988_112_328_266_5),
+    ] {
+        assert_eq!(post(broker.http, &format!("/metrics/shop/{name}"), &body).0, 200);
+        let query = format!("aklight_value{{topic='metrics/shop/{name}'}}");
+        assert_eq!(at(broker.http, &query, SystemClock::new().wall_ms() + 1), [value], "{name}");
+    }
+}
+
+#[test]
+fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
+    let (folder, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(folder.path());
+    for (start, value, rejected) in [(1, 1, json!(null)), (2, 1, json!(null)), (3, -1, json!(1))] {
+        let mut delta = point(ms, value, "a");
+        delta["startTimeUnixNano"] = json!(start);
+        let response = export(broker.http, &orders("shop", 1, &[delta]));
+        assert_eq!(response["partialSuccess"]["rejectedDataPoints"], rejected);
+    }
+    assert_eq!(at(broker.http, "orders_total", ms + 1000), [2.0]);
+    assert_eq!(post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0, 400);
+}
+
+#[test]
+fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    export(broker.http, &orders("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
+    export(broker.http, &orders("shop", 2, &[point(ms, 6, "a")]));
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000), [5.0]);
+}
+
+#[test]
+fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(folder.path());
+    let mut nc = broker.connect();
+    produce(&mut nc, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
+    produce(&mut nc, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
+    let response = ask(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
+    assert!(response.contains("aaa…aaa") && response.len() < 5_000, "{}", response.len());
+}
+
+#[test]
 fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     let folder = tempfile::tempdir().expect("a folder");
     let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());

@@ -254,17 +254,38 @@ pub fn charted_fields() -> impl Iterator<Item = &'static str> {
     std::iter::once(VALUE).chain(directions.copied())
 }
 
-/// Returns the raw JSON value of the field `name` in a payload, such as `1.5` or `"healthy"`. The value must be a
-/// number or a single word. If several fields have this name, the first is used.
+/// Returns the raw JSON value of the top-level field `name` in a payload, such as `1.5` or `"healthy"`. The value must
+/// be a number or a single word. If several fields have this name, the first is used.
 ///
 /// The rest of the payload is not parsed, because this function runs for every sample.
 #[must_use]
 pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
-    let value = memchr::memchr_iter(b'"', payload).find_map(|at| {
-        let rest = payload[at + 1..].strip_prefix(name.as_bytes())?.strip_prefix(b"\"")?;
-        rest.trim_ascii_start().strip_prefix(b":")
+    let (mut depth, mut is_in_string, mut escaped_at) = (0_usize, false, None);
+    let value = payload.iter().enumerate().find_map(|(at, byte)| {
+        match (byte, is_in_string) {
+            _ if escaped_at == Some(at) => {}
+            (b'\\', true) => escaped_at = Some(at + 1),
+            (b'"', true) => is_in_string = false,
+            (b'{' | b'[', false) => depth += 1,
+            (b'}' | b']', false) => depth = depth.saturating_sub(1),
+            (b'"', false) => {
+                is_in_string = true;
+                let rest = payload[at + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
+                return rest.strip_prefix(b"\"")?.trim_ascii_start().strip_prefix(b":");
+            }
+            _ => {}
+        }
+        None
     })?;
     std::str::from_utf8(value[..memchr::memchr2(b',', b'}', value)?].trim_ascii()).ok()
+}
+
+/// Whether the field `ts` of a sample in `topic` is Unix milliseconds. AKLight's own formats always use that unit. In
+/// other topics, a value outside the years 1973 to 5138 has another unit, and the time of arrival is used instead.
+#[must_use]
+pub fn is_unix_ms(topic: &str, ts: u64) -> bool {
+    (100_000_000_000..100_000_000_000_000).contains(&ts)
+        || ["metrics/docker/", "metrics/series/", "rollup/"].iter().any(|it| topic.starts_with(it))
 }
 
 /// Returns the number in a field of a payload.

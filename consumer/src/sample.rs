@@ -4,8 +4,7 @@
 //! just a number. Devices and applications send other things, so in any other topic every payload is a sample: a JSON
 //! object with any fields, or a number or a text, which becomes the field `value`.
 
-use std::ops::Range;
-
+use aklight_common::metrics::is_unix_ms;
 use aklight_common::{Topic, series};
 use serde_json::{Map, Value};
 
@@ -21,10 +20,6 @@ pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of MONITORING.md.
 const OWN_FORMAT: [&str; 4] = ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
-
-/// The values of a foreign `ts` that are taken as Unix milliseconds: the years 1973 to 5138. Any other value is in
-/// another unit, which would stretch or shrink a rule's durations a thousandfold.
-const UNIX_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
 
 /// A series with a longer interval is irregular. A broker estimates at most twice this interval, whatever the real gap
 /// was, and lowers the estimate by an eighth with each early sample.
@@ -88,7 +83,7 @@ impl Sample {
         if is_series && sample.word(VALUE) == Some("stale") {
             return Err(SampleError::Stale);
         }
-        sample.at_ms = sample.at_ms.filter(|ms| UNIX_MS.contains(ms));
+        sample.at_ms = sample.at_ms.filter(|ms| is_unix_ms(topic.as_str(), *ms));
         // A series always states an interval, which may be the limit of the estimate. Other sources may state none.
         let has_flag = |name| is_series && sample.flag(name) == Some(true);
         let is_rare = |ms| is_series && ms > REGULAR_INTERVAL_MS_MAX;

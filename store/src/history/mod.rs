@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
 use aklight_common::Pattern;
-use aklight_common::metrics::charted_fields;
+use aklight_common::metrics::{charted_fields, is_unix_ms};
 use aklight_common::record::Record;
 use serde_json::Value;
 
@@ -282,6 +282,7 @@ impl Reading<'_> {
             let mut look = |_, _, record: &Record<'_>| {
                 if let Ok(payload) = serde_json::from_slice::<Value>(record.payload) {
                     let ts = payload.get("ts").and_then(Value::as_u64);
+                    let ts = ts.filter(|ts| is_unix_ms(record.topic, *ts));
                     let ts = ts.map(|ts| ts.saturating_add_signed(self.question.behind_ms));
                     add(record.topic, ts.unwrap_or(record.time_us / 1000), &payload);
                 }

@@ -10,6 +10,7 @@
 use std::sync::LazyLock;
 
 use aklight_auth::Rights;
+use aklight_common::text::shorten;
 use aklight_common::Pattern;
 use aklight_common::metrics::{Metric, VALUE, field, number};
 use aklight_common::topic::unescape;
@@ -195,13 +196,19 @@ pub(super) fn container_of(topic: &str) -> Option<(Name, &str)> {
     Some((name, levels.next().unwrap_or(INFO)))
 }
 
+/// The maximum length of a label's value, which is repeated in every series of the container. The longest name of an
+/// image, with a tag and a digest, has 456 characters.
+const LABEL_CHARS_MAX: usize = 512;
+
 /// Returns the Prometheus labels of a container in the given naming scheme. Some values may be empty.
 pub(super) fn labels(
     scheme: MetricNames,
     (producer, name): &Name,
     info: &Value,
 ) -> Vec<(&'static str, String)> {
-    let text = |field: &str| info[field].as_str().unwrap_or_default().to_owned();
+    let text = |field: &str| {
+        shorten(info[field].as_str().unwrap_or_default(), LABEL_CHARS_MAX, |_| 1).into_owned()
+    };
     let name = String::from_utf8_lossy(&unescape(name)).into_owned();
     match scheme {
         Otel => vec![

@@ -4,12 +4,15 @@
 //! The body is a number, or the JSON object of a sample (`{"value":42,"unit":"orders"}`). It is stored under
 //! `metrics/TOPIC`, like a sample from a producer. If the body contains no time, this broker's time is added.
 
+use std::collections::BTreeMap;
+
 use aklight_common::topic::check_topic;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::Visitor;
 use crate::doors::http::body::Done;
@@ -28,25 +31,27 @@ pub(crate) async fn answer(
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(|error| Problem::nonsense(error.to_string()))?;
     store.check_writing(&topic)?;
-    let sample = sample(&body, store.now_us() / 1000).ok_or_else(|| {
+    let (payload, value) = sample(&body, store.now_us() / 1000).ok_or_else(|| {
         Problem::nonsense("send a number, as in 42, or an object with a value: {\"value\":42}")
     })?;
-    store.write(&topic, topic.as_bytes(), sample.to_string().as_bytes()).await?;
+    store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
     // The reply ends with a line break, because people read it in a terminal.
-    let done = json!(*Done::json(format!("stored: {topic} is {}", sample["value"])));
+    let done = json!(*Done::json(format!("stored: {topic} is {value}")));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
 }
 
-/// Parses a request body as a sample. If the sample has no timestamp, it gets `now_ms`.
-fn sample(body: &[u8], now_ms: u64) -> Option<Value> {
-    let mut sample = match serde_json::from_slice(body.trim_ascii()).ok()? {
-        Value::Number(number) => json!({ "value": number }),
-        object => object,
-    };
-    sample.get("value")?.as_f64()?;
-    let fields = sample.as_object_mut()?;
-    fields.entry("ts").or_insert_with(|| json!(now_ms));
-    Some(sample)
+/// Returns the payload for a request body, and its value. If the sample has no timestamp, it gets `now_ms`. The fields
+/// are copied as text, because parsing and printing a number may change its last digits.
+fn sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
+    let body: &RawValue = serde_json::from_slice(body).ok()?;
+    let now = RawValue::from_string(now_ms.to_string()).ok()?;
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(body.get())
+        .unwrap_or_else(|_| BTreeMap::from([("value".to_owned(), body)]));
+    let value = fields.get("value").copied()?.get();
+    serde_json::from_str::<f64>(value).ok()?;
+    let ts = fields.remove("ts").unwrap_or(&now);
+    let others = serde_json::to_string(&fields).ok()?;
+    Some((format!("{{\"ts\":{ts},{}", &others[1..]), value))
 }
 
 #[cfg(test)]
@@ -55,7 +60,10 @@ mod tests {
 
     #[test]
     fn a_number_or_an_object_with_a_value_is_a_sample() {
-        let read = |body: &str| sample(body.as_bytes(), 7);
+        let read = |body: &str| {
+            let (payload, _) = sample(body.as_bytes(), 7)?;
+            serde_json::from_str::<serde_json::Value>(&payload).ok()
+        };
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));
         let given = r#"{"value":1.5,"unit":"orders","ts":3}"#;
         assert_eq!(read(given), Some(json!({ "ts": 3, "value": 1.5, "unit": "orders" })));

@@ -1,8 +1,8 @@
 //! Writes a record as JSON: `{"topic": "…", "time": 1700000000000, "payload": …}`. A record with headers
 //! also has the field `"headers"`. It is a list of pairs, because header names may repeat.
 //!
-//! `time` is when a broker accepted the record, in Unix milliseconds. A JSON payload is parsed and written
-//! again as JSON, so that it cannot make the reply unparsable for a client. Any other payload is written as
+//! `time` is when a broker accepted the record, in Unix milliseconds. A JSON payload is parsed before
+//! it is copied, so that it cannot make the reply unparsable for a client. Any other payload is written as
 //! a string. A JSON payload is also written as a string if many parsers would refuse it. This is the case if
 //! it has a number that no float can hold, half a surrogate pair, or deep nesting.
 
@@ -174,7 +174,12 @@ fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
 fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
     let is_shown = |value: &Value| !value.is_null() && is_within(value, LEVELS_MAX);
     let value = serde_json::from_slice(payload).ok().filter(is_shown);
-    put_json(out, &value.unwrap_or_else(|| Value::from(String::from_utf8_lossy(payload))));
+    match value {
+        // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but
+        // it would end a server-sent event.
+        Some(_) => out.extend(payload.iter().filter(|byte| !matches!(byte, b'\n' | b'\r'))),
+        None => put_json(out, &Value::from(String::from_utf8_lossy(payload))),
+    }
 }
 
 /// Returns whether a value has at most `levels` levels of nesting.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
-use aklight_common::metrics::{VALUE, field, number};
+use aklight_common::metrics::{VALUE, field, is_unix_ms, number};
 use aklight_common::record::Record;
 use aklight_common::series::{self, Description, Kind};
 use aklight_promql::{Error, Labels, Matcher, NAME, Sample};
@@ -94,6 +94,7 @@ impl Origin {
     pub(super) fn sample(&self, record: &Record<'_>) -> Option<Sample> {
         let (payload, time_us) = (record.payload, record.time_us);
         let ms = number(payload, "ts")
+            .filter(|ts| is_unix_ms(record.topic, *ts as u64))
             .map_or((time_us / 1000).cast_signed(), |ms| ms.clamp(0.0, 1e15) as i64);
         let value = match self {
             // The payload may also be a bare number instead of a JSON object, for example from a user's script.

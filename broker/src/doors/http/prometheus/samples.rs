@@ -161,7 +161,12 @@ impl<'a, 'log> Group<'a, 'log> {
             (self.spacing_ms, self.log.is_thinned) = (spacing_ms, true);
             self.read_moments(interval_ms + interval_ms / 2)?;
         } else {
-            let ahead_ms = self.found.iter().map(skew_ms).max().unwrap_or_default().max(0);
+            // An earlier record may hold a later sample than the newest record does.
+            let lead_ms = |it: &Found| {
+                let lead_ms = it.backfill.map_or(0, |fill| fill.max_ms - it.received_ms);
+                lead_ms.min(SKEW_MS_MAX).max(skew_ms(it))
+            };
+            let ahead_ms = self.found.iter().map(lead_ms).max().unwrap_or_default().max(0);
             self.read_to_end(&self.topics(), from_ms - ahead_ms - DELAY_MS)?;
         }
         self.read_hours()?;

@@ -86,6 +86,9 @@ pub struct Numbers {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NumberPoint {
+    #[prost(fixed64, tag = "2")]
+    #[serde(deserialize_with = "number")]
+    pub start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
     #[serde(deserialize_with = "number")]
     pub time_unix_nano: u64,
@@ -114,6 +117,9 @@ pub struct Histogram {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct HistogramPoint {
+    #[prost(fixed64, tag = "2")]
+    #[serde(deserialize_with = "number")]
+    pub start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
     #[serde(deserialize_with = "number")]
     pub time_unix_nano: u64,
@@ -148,6 +154,9 @@ pub struct Exponential {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ExponentialPoint {
+    #[prost(fixed64, tag = "2")]
+    #[serde(deserialize_with = "number")]
+    pub start_time_unix_nano: u64,
     #[prost(message, repeated, tag = "1")]
     pub attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "3")]

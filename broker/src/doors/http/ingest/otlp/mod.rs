@@ -92,7 +92,16 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
         return Err(too_large());
     }
-    if is_json { from_json(&body, "the body") } else { decode_request(body) }
+    if !is_json {
+        return decode_request(body);
+    }
+    let request: ExportRequest = from_json(&body, "the body")?;
+    // Unknown fields are ignored, so such a request would succeed and store nothing.
+    let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
+    if request.resource_metrics.is_empty() && has_snake_case() {
+        return Err(Problem::nonsense("write the names of fields as in resourceMetrics"));
+    }
+    Ok(request)
 }
 
 fn from_json<M: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<M, Problem> {

@@ -60,8 +60,8 @@ struct Origin<'a> {
     labels: Labels<'a>,
     ts_ms: u64,
     has_ended: bool,
-    /// The exact time of the point if it is a delta, in nanoseconds.
-    delta_ns: Option<u64>,
+    /// The start and the end of the point's period if it is a delta, in nanoseconds.
+    delta_ns: Option<(u64, u64)>,
 }
 
 pub fn add(
@@ -159,23 +159,26 @@ impl Writer<'_> {
         let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
         let (name, unit) = names::of(&metric.name, unit, kind);
         let family = Family { name: &name, kind, unit: &unit };
-        let origin = |attributes, nanos: u64, flags: u32, temporality| Origin {
+        let origin = |attributes, (start, nanos): (u64, u64), flags: u32, temporality| Origin {
             family,
             labels: labels(attributes),
             ts_ms: nanos / 1_000_000,
             has_ended: flags & NO_RECORDED_VALUE != 0,
-            delta_ns: (temporality == DELTA).then_some(nanos),
+            delta_ns: (temporality == DELTA).then_some((start, nanos)),
         };
         for numbers in metric.gauge.iter().chain(&metric.sum) {
             for it in &numbers.data_points {
                 let origin = origin(
                     &it.attributes,
-                    it.time_unix_nano,
+                    (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     numbers.aggregation_temporality,
                 );
                 let value = it.as_double.or(it.as_int.map(|number| number as f64));
                 match value.or(origin.has_ended.then_some(f64::NAN)) {
+                    Some(value) if value < 0.0 && kind == Kind::Counter => {
+                        self.refuse(&origin, "a monotonic sum cannot be negative");
+                    }
                     Some(value) => self.point(&origin, [("", None, value)])?,
                     None => self.refuse(&origin, "a point needs asDouble or asInt"),
                 }
@@ -185,7 +188,7 @@ impl Writer<'_> {
             for it in &histogram.data_points {
                 let origin = origin(
                     &it.attributes,
-                    it.time_unix_nano,
+                    (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     histogram.aggregation_temporality,
                 );
@@ -206,7 +209,7 @@ impl Writer<'_> {
             for it in &histogram.data_points {
                 let origin = origin(
                     &it.attributes,
-                    it.time_unix_nano,
+                    (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     histogram.aggregation_temporality,
                 );
@@ -218,7 +221,7 @@ impl Writer<'_> {
                 it.quantile_values.iter().map(|it| ("", Some(("quantile", it.quantile)), it.value));
             let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
             self.point(
-                &origin(&it.attributes, it.time_unix_nano, it.flags, 0),
+                &origin(&it.attributes, (0, it.time_unix_nano), it.flags, 0),
                 quantiles.chain(totals),
             )?;
         }
@@ -276,8 +279,8 @@ impl Writer<'_> {
             labels.extend(source.into_iter().filter(|(_, value)| !value.is_empty()));
             labels.extend(further.iter().map(|(name, value)| (*name, value.as_str())));
             let unit = if matches!(ending, "_bucket" | "_count") { "" } else { family.unit };
-            let delta = origin.delta_ns.map(|ns| {
-                crc32c::crc32c([ns, value.to_bits()].map(u64::to_le_bytes).as_flattened())
+            let delta = origin.delta_ns.map(|(start, end)| {
+                crc32c::crc32c([start, end, value.to_bits()].map(u64::to_le_bytes).as_flattened())
             });
             let value = Some(value).filter(|_| !origin.has_ended);
             let point = Point { ts_ms, value, number: self.number, delta };
