@@ -218,6 +218,29 @@ fn decompression_does_not_delay_other_clients() {
 }
 
 #[test]
+fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
+    const REQUESTS: usize = 100;
+    let site = Site::start(&[]);
+    let commit = request(8, 2, |out| {
+        out.string("g").i32(-1).string("").i64(-1).count(20_000);
+        let topics = (0..20_000).map(|number| format!("t{number}"));
+        topics.fold(out, |out, topic| out.string(&topic).count(1).i32(0).i64(1).string(""))
+    });
+    let mut flooding = [(); 8].map(|()| Kafka::connect(site.kafka));
+    flooding[0].ask(&commit, |_| Some(()));
+    let requests = request(9, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
+    let before = site.broker.cpu_ticks();
+    flooding.iter_mut().for_each(|kafka| kafka.0.write_all(&requests).expect("sent"));
+    wait_for("the broker parses the offsets", || site.broker.cpu_ticks() > before + 20);
+    let mut other = Kafka::connect(site.kafka);
+    (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
+    // A response has 12 bytes.
+    flooding[0].0.set_nonblocking(true).expect("set");
+    let answered = flooding[0].0.read(&mut [0; 12 * REQUESTS]).unwrap_or_default() / 12;
+    assert!(answered < REQUESTS / 2, "the other client has waited for {answered} requests");
+}
+
+#[test]
 fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
     let site = Site::start(&[]);
     let mut kafka = Kafka::connect(site.kafka);

@@ -4,6 +4,7 @@
 //! The parser limits parentheses and subqueries. It does not limit chains such as `1 + 1 + …` or `… UNION …`, which it
 //! reads in a loop but returns as deep trees.
 
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use anyhow::{Result, ensure};
@@ -23,8 +24,12 @@ const DEPTH_MAX: usize = 500;
 /// The maximum number of tables, subqueries and set operations in a statement. Each can add levels to the plan.
 const RELATIONS_MAX: usize = 250;
 
+/// The same after each use of a common table expression is replaced by its definition, as the planner does. Forty that
+/// each use the previous one twice would otherwise make a plan of 2^40 nodes.
+const EXPANDED_RELATIONS_MAX: usize = 5_000;
+
 /// The maximum number of nested types in a text, as in `INT[][]`, `ARRAY<…>` and the type name of `arrow_cast`.
-const NESTED_TYPES_MAX: usize = 100;
+pub const NESTED_TYPES_MAX: usize = 100;
 
 /// Checks a text before it is parsed.
 pub fn check_text(sql: &str) -> Result<()> {
@@ -91,6 +96,10 @@ pub fn check_statement(statement: &Statement) -> Result<()> {
         size.relations <= RELATIONS_MAX,
         "the query is too complex: it has over {RELATIONS_MAX} tables, subqueries and set operations"
     );
+    ensure!(
+        size.expanded <= EXPANDED_RELATIONS_MAX,
+        "the query is too complex: its WITH clauses expand to over {EXPANDED_RELATIONS_MAX} tables"
+    );
     Ok(())
 }
 
@@ -99,11 +108,20 @@ pub fn check_statement(statement: &Statement) -> Result<()> {
 struct Size {
     depth: usize,
     relations: usize,
+    /// The number of tables, with those of a common table expression counted at each use.
+    expanded: usize,
+    /// The names of the common table expressions by the address of their queries.
+    names: HashMap<*const Query, String>,
+    /// The value of `expanded` at the start of each query that is being visited.
+    starts: Vec<usize>,
+    /// The number of tables in each common table expression, by its name in lower case.
+    tables: HashMap<String, usize>,
 }
 
 impl Size {
     fn check(&self) -> ControlFlow<()> {
-        match self.depth > DEPTH_MAX || self.relations > RELATIONS_MAX {
+        let is_too_large = self.relations > RELATIONS_MAX || self.expanded > EXPANDED_RELATIONS_MAX;
+        match self.depth > DEPTH_MAX || is_too_large {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         }
@@ -123,12 +141,31 @@ impl Visitor for Size {
         self.check()
     }
 
-    fn pre_visit_table_factor(&mut self, _: &TableFactor) -> ControlFlow<()> {
+    fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
+        let name = match table {
+            TableFactor::Table { name, .. } => name.0.last().and_then(|part| part.as_ident()),
+            _ => None,
+        };
+        let tables = name.and_then(|name| self.tables.get(&name.value.to_lowercase()));
+        self.expanded += tables.copied().unwrap_or(1).max(1);
         self.relations += 1;
         self.check()
     }
 
+    fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
+        let count = self.expanded - self.starts.pop().unwrap_or_default();
+        if let Some(name) = self.names.remove(&std::ptr::from_ref(query)) {
+            let known = self.tables.entry(name).or_default();
+            *known = count.max(*known);
+        }
+        self.check()
+    }
+
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
+        self.starts.push(self.expanded);
+        for cte in query.with.iter().flat_map(|with| &with.cte_tables) {
+            self.names.insert(&raw const *cte.query, cte.alias.name.value.to_lowercase());
+        }
         self.relations += query.pipe_operators.len();
         let mut parts = vec![&*query.body];
         while let Some(part) = parts.pop() {
@@ -138,5 +175,23 @@ impl Visitor for Size {
             }
         }
         self.check()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::sql::parser::DFParser;
+
+    use super::*;
+
+    #[test]
+    fn common_table_expressions_count_at_each_use() {
+        for (levels, is_accepted) in [(5, true), (40, false)] {
+            let next = |n| format!(", t{} as (select a.x from t{n} a, t{n} b)", n + 1);
+            let others: String = (0..levels).map(next).collect();
+            let sql = format!("with t0 as (select 1 x){others} select * from t{levels}");
+            let statements = DFParser::parse_sql(&sql).expect("valid");
+            assert_eq!(check_statement(&statements[0]).is_ok(), is_accepted, "{levels}");
+        }
     }
 }

@@ -32,6 +32,9 @@ const UNPACKING_MAX: usize = 8;
 const DECOMPRESSIONS_MAX: usize = 6;
 const ACCOUNT_DECOMPRESSIONS_MAX: usize = 2;
 
+/// The number of requests that may process the offsets of a large group at once. One account gets one of them.
+const LARGE_GROUPS_MAX: usize = 2;
+
 /// The state that all Kafka connections share.
 pub struct KafkaDoor {
     pub(super) common: Common,
@@ -40,6 +43,7 @@ pub struct KafkaDoor {
     others: Arc<Semaphore>,
     pub(super) unpacking: Semaphore,
     pub(super) decompressions: AccountSemaphore,
+    pub(super) large_groups: AccountSemaphore,
     /// For each listener of this broker, the `host:port` that clients are told to connect to.
     advertised: Vec<String>,
 }
@@ -57,6 +61,7 @@ impl KafkaDoor {
             others: Arc::new(Semaphore::new(OTHERS_BYTES)),
             unpacking: Semaphore::new(UNPACKING_MAX),
             decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
+            large_groups: AccountSemaphore::new(LARGE_GROUPS_MAX, 1),
             advertised,
         })
     }

@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 
 use aklight_common::Pattern;
-use aklight_store::ClientState;
+use aklight_store::{ClientState, run_blocking};
 
 use super::code::{
     self, Code, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use super::door::Client;
+use super::door::{Client, LARGE_BYTES};
 use super::groups::OFFSETS;
 use super::names::{name_of, pattern_of};
 use super::request::{Topics, Who};
 use super::wire::Out;
+use crate::doors::permits::Permit;
 
 /// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -24,6 +25,17 @@ type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
 
 fn offsets_in(state: Option<&ClientState>) -> Offsets {
     state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default()
+}
+
+/// Waits for a permit if a group has many offsets. Even a request of a few bytes then has to parse all of them.
+async fn permit_for(client: &Client, state: Option<&ClientState>) -> Option<Permit> {
+    state.filter(|state| state.value.len() > LARGE_BYTES)?;
+    Some(client.door.large_groups.acquire(client.access.caller().name()).await)
+}
+
+/// Runs `work`, and keeps it from delaying other clients if it needed a permit.
+fn run<T>(permit: Option<&Permit>, work: impl FnOnce() -> T) -> T {
+    if permit.is_some() { run_blocking(work) } else { work() }
 }
 
 fn readable(client: &Client, name: &str) -> Result<Pattern, Code> {
@@ -79,11 +91,14 @@ async fn store(client: &Client, who: Who<'_>, new: Offsets) -> Result<(), Code> 
         return Ok(());
     }
     let old = saved.get();
-    let mut offsets = offsets_in(old.as_deref());
-    for (topic, partitions) in new {
-        offsets.entry(topic).or_default().extend(partitions);
-    }
-    let value = serde_json::to_string(&offsets).unwrap_or_default();
+    let permit = permit_for(client, old.as_deref()).await;
+    let value = run(permit.as_ref(), || {
+        let mut offsets = offsets_in(old.as_deref());
+        for (topic, partitions) in new {
+            offsets.entry(topic).or_default().extend(partitions);
+        }
+        serde_json::to_string(&offsets).unwrap_or_default()
+    });
     let new = ClientState { value, keep_ms: client.offsets_keep_ms(), ..ClientState::default() };
     match saved.replace(old.as_deref(), Some(new)).await {
         Ok(true) => Ok(()),
@@ -106,7 +121,18 @@ pub(super) async fn fetch(
         .await
         .and_then(|()| client.access.show_state(OFFSETS, group));
     let failure = state.as_ref().err().map(code::of_group);
-    let offsets = offsets_in(state.unwrap_or_default().as_deref());
+    let state = state.unwrap_or_default();
+    let permit = permit_for(client, state.as_deref()).await;
+    run(permit.as_ref(), || put_offsets(client, &offsets_in(state.as_deref()), topics, failure, out));
+}
+
+fn put_offsets(
+    client: &Client,
+    offsets: &Offsets,
+    topics: Option<Topics<'_, i32>>,
+    failure: Option<Code>,
+    out: &mut Out,
+) {
     let put = |out: &mut Out, index, found: Option<&(i64, String)>, code| {
         let (offset, text) = found.map_or((-1, ""), |(offset, text)| (*offset, text));
         out.i32(index).i64(offset).since(5).i32(-1).string(text).i16(code);

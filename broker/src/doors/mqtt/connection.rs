@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use aklight_auth::CountedConnection;
 use aklight_store::reading::SUBSCRIPTIONS_MAX;
-use aklight_store::{Access, StoreError};
+use aklight_store::{run_blocking, Access, StoreError};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};
@@ -195,7 +195,12 @@ impl Connection {
         self.step_all().await?;
         let Self { access, session, peer, output, deliverer, .. } = self;
         if deliverer.can_deliver(session, peer, &output.bytes) {
-            let count = deliverer.deliver(access, session, peer, &mut output.bytes)?;
+            let count = if deliverer.may_search() {
+                let _permit = self.door.searches.acquire(access.caller().name()).await;
+                run_blocking(|| deliverer.deliver(access, session, peer, &mut output.bytes))?
+            } else {
+                deliverer.deliver(access, session, peer, &mut output.bytes)?
+            };
             self.door.common.store.stats().records_pushed.inc_by(count);
             self.note_finished();
         }

@@ -125,6 +125,15 @@ impl Deliverer {
         self.loaded.retain(|(_, loaded)| loaded.delivery.source != source);
     }
 
+    /// Whether the next call of [`Self::deliver`] may search for a filter with a wildcard, which can visit every topic.
+    pub(super) fn may_search(&self) -> bool {
+        let unfinished = self.listing.iter().filter(|_| self.unlisted.is_some());
+        let mut filters = self.owed.iter().chain(unfinished.map(|(filter, _)| filter));
+        self.loaded.is_empty()
+            && self.listed.is_empty()
+            && filters.any(|filter| filter.contains(['+', '#']))
+    }
+
     /// Whether [`Self::deliver`] may have something to do.
     pub(super) fn can_deliver(&self, session: &Session, peer: &Peer, out: &[u8]) -> bool {
         let is_idle = !self.is_behind() && self.assigned.is_empty() && self.loaded.is_empty();

@@ -9,12 +9,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Limits;
 use crate::doors::framed::Common;
+use crate::doors::permits::AccountSemaphore;
+
+/// The number of searches for the retained or newest records of a wildcard that run at once. One account gets one.
+const SEARCHES_MAX: usize = 2;
 
 /// The state that all MQTT connections share.
 pub struct MqttDoor {
     pub(super) common: Common,
     /// The longest keep-alive that a client of MQTT 5 may use, in seconds, or 0 if there is no limit.
     pub(super) keep_alive_max: u16,
+    pub(super) searches: AccountSemaphore,
     /// The newest connection of each session on this broker.
     connections: Mutex<HashMap<Arc<str>, Arc<Signals>>>,
 }
@@ -37,7 +42,8 @@ impl MqttDoor {
     #[must_use]
     pub fn new(store: Arc<Store>, limits: Limits, keep_alive_max: u16) -> Arc<Self> {
         let common = Common::new(store, limits);
-        Arc::new(Self { common, keep_alive_max, connections: Mutex::default() })
+        let searches = AccountSemaphore::new(SEARCHES_MAX, 1);
+        Arc::new(Self { common, keep_alive_max, searches, connections: Mutex::default() })
     }
 
     /// Ends the previous connection of a session on this broker, and waits until it has saved the session.
