@@ -45,7 +45,7 @@ impl<'a> Process<'a> {
     pub fn start(words: &[OsString], variables: &Variables, guard: &'a Guard) -> io::Result<Self> {
         let (program, args) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
         let ends = unix::signal(SignalKind::child())?;
-        let mut command = Command::new(program);
+        let mut command = child::without_secrets(Command::new(program));
         for name in withheld() {
             command.env_remove(name);
         }

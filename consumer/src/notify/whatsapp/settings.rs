@@ -30,7 +30,7 @@ pub struct TwilioArgs {
     #[arg(long, env = "TWILIO_CONTENT_SID", value_name = "HX…")]
     pub twilio_content_sid: Option<String>,
     /// The address of Twilio, if not api.twilio.com; for tests with your own server
-    #[arg(long, env = "TWILIO_BASE_URL", value_name = "URL")]
+    #[arg(long, env = "TWILIO_BASE_URL", value_name = "URL", hide_env_values = true)]
     pub twilio_base_url: Option<String>,
     /// Maximum number of messages per minute
     // The default is the limit of Twilio's sandbox: one message in three seconds. Nobody would read more messages.
