@@ -163,6 +163,10 @@ impl Directory {
         self.sessions.values()
     }
 
+    pub(crate) fn has_used_link_unknown_to(&self, other: &Self, now: u64) -> bool {
+        self.used_links.iter().any(|(link, until)| *until > now && !other.is_used(link))
+    }
+
     pub(crate) fn is_used(&self, link: &str) -> bool {
         self.used_links.contains_key(link)
     }

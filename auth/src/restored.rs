@@ -49,6 +49,11 @@ impl Directory {
                 restored_access.push((session.name.clone(), RestoredAccess::Sessions));
             }
         }
+        // A login link that was used after the backup can be used again. Its account has got a session since.
+        if replaced.has_used_link_unknown_to(self, now) {
+            let newer = replaced.sessions().filter(|session| self.session(&session.id).is_none());
+            restored_access.extend(newer.map(|it| (it.name.clone(), RestoredAccess::Sessions)));
+        }
         restored_access
     }
 }

@@ -31,6 +31,7 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
     use ProblemKind::{Damaged, LostEnd, Missing};
     let mut inspection = IntegrityReport::default();
     for broker in brokers {
+        super::folders::identity(&dir.join(broker))?;
         for (_, log) in logs(&dir.join(broker))? {
             let verified = aklight_log::verify(&RealDisk, &log)?;
             inspection.logs += 1;

@@ -92,11 +92,16 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
     let inspection = inspection::inspect(dir, &folders::brokers(dir)?)
-        .context("the backup was written, but its records could not be checked")?;
-    Ok(report_damage(
-        &inspection.damage,
-        "The backup was written, but this data was already damaged. A restore brings back everything else:",
-    ))
+        .context("the backup was written, but a restore would refuse it")?;
+    let heading = match inspection.has_damaged_state {
+        true => {
+            "The backup was written, but this data was already damaged. It can be restored only into an empty directory:"
+        }
+        false => {
+            "The backup was written, but this data was already damaged. A restore brings back everything else:"
+        }
+    };
+    Ok(report_damage(&inspection.damage, heading))
 }
 
 /// Prints the damage under a heading, if there is any. Returns the exit code of the command.
