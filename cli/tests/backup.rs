@@ -232,4 +232,7 @@ fn a_damaged_record_is_named_and_all_others_are_restored() {
     fs::write(dir.join("data/metadata.log/vote"), "damaged").expect("written");
     assert!(stderr_of(&["backup", &name, &flag]).contains("vote is missing or damaged"));
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("into an empty folder"));
+    assert!(stderr_of(&["backup", &name, &flag]).contains("only into an empty directory"));
+    fs::write(dir.join("data/broker.json"), "damaged").expect("written");
+    assert!(stderr_of(&["backup", &name, &flag]).contains("a restore would refuse it"));
 }
