@@ -284,6 +284,20 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
 }
 
 #[test]
+fn a_service_reports_a_producer_that_cannot_start() {
+    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+    let mut command = aklight(&["serve"]);
+    command
+        .env("AKLIGHT_DIR", dir.path())
+        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+        .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/")
+        .env("AKLIGHT_WATCHDOG_TIMEOUT", "10s")
+        .env("AKLIGHT_SCRAPE", "ht!tp:/x y");
+    Running::start(command).wait_for(&["alerting-down", "producer ended with exit code 2"]);
+}
+
+#[test]
 fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let dir = tempfile::tempdir().expect("a folder");
     let rules = dir.path().join("own.toml");

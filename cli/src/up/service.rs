@@ -103,6 +103,11 @@ impl Service {
         self.running.is_some()
     }
 
+    /// Returns for how long the current process has run, or 0 if none runs.
+    pub fn runs_for_ms(&self, now_ms: u64) -> u64 {
+        self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.since_ms))
+    }
+
     /// Starts the process.
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
         self.due_ms = None;

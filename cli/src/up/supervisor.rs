@@ -46,7 +46,7 @@ use super::access::Access;
 use super::console::Console;
 use super::layout::Layout;
 use super::service::{Death, Service};
-use super::{STAGE_BROKERS, STAGE_CONSUMERS};
+use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS};
 
 /// The name that is printed with the messages of `up` itself.
 const OWN_NAME: &str = "up";
@@ -70,6 +70,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The interval between messages that tell the user that `up` is still waiting for the brokers. The wait
 /// can be long, because a broker with a large log takes time to read it.
 const STILL_WAITING_MS: u64 = 10_000;
+
+/// A producer that has run for this long has accepted its settings and its spool.
+const STARTED_AFTER_MS: u64 = 5_000;
 
 /// The maximum time that the loop sleeps.
 const SLEEP_MS_MAX: u64 = 1_000;
@@ -230,6 +233,13 @@ impl Supervisor {
             self.say(&format!("{name} {death}: its settings are wrong, see its last lines"));
             self.stop(EXIT_FAILED, now_ms);
         } else {
+            if let Some((_, watchdog)) = &self.watchdog
+                && self.services[n].stage == STAGE_PRODUCERS
+                && death.code().is_some()
+            {
+                let error = format!("nothing measures this host, because {name} {death}: see the log");
+                watchdog.set_producer_error(Some(error));
+            }
             let wait = self.services[n].plan_restart(death, now_ms);
             self.report_failure(n, &format!("{name} {death}; it is started again in {wait:?}"));
         }
@@ -302,6 +312,11 @@ impl Supervisor {
             }
             Phase::Running => {
                 self.refresh_keys();
+                if self.of_stage(STAGE_PRODUCERS).all(|it| it.runs_for_ms(now_ms) >= STARTED_AFTER_MS)
+                    && let Some((_, watchdog)) = &self.watchdog
+                {
+                    watchdog.set_producer_error(None);
+                }
                 false
             }
             Phase::Stopping { stage, deadline_ms } => {

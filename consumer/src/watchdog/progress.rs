@@ -5,8 +5,8 @@
 //! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
-//! There is no progress while a partition refuses records, because the rules for its topics get no samples. Other errors
-//! only explain a lack of progress. They never cause a notification by themselves.
+//! There is no progress while a partition refuses records, or while the producer of `aklight serve` cannot start,
+//! because rules then get no samples. Other errors only explain a lack of progress. They never cause a notification by themselves.
 //!
 //! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
 
@@ -24,6 +24,8 @@ const BLOCKED_AFTER_MS: u64 = 5_000;
 pub enum Component {
     /// The consumer's process, as its supervisor sees it.
     Process,
+    /// The producer of the same supervisor.
+    Producer,
     /// The settings and the state file.
     Startup,
     /// The majority of the brokers.
@@ -69,7 +71,8 @@ impl Progress {
     /// Records that rules were evaluated, by this consumer or by the active one with the same id.
     pub(crate) fn mark_evaluated(&self) {
         let mut state = self.state();
-        if !state.errors.contains_key(&Component::Partition) {
+        let lacks_samples = |it: &Component| matches!(it, Component::Producer | Component::Partition);
+        if !state.errors.keys().any(lacks_samples) {
             state.evaluated_ms = Some(self.clock.monotonic_ms());
         }
     }
@@ -99,7 +102,7 @@ impl Progress {
     /// Replaces the errors of the components within the consumer's process by one.
     pub(super) fn replace_errors(&self, component: Component, error: String) {
         let errors = &mut self.state().errors;
-        errors.retain(|component, _| *component == Component::Process);
+        errors.retain(|component, _| *component <= Component::Producer);
         errors.insert(component, error);
     }
 

@@ -67,6 +67,12 @@ impl SupervisorWatchdog {
     pub fn set_process_error(&self, error: String) {
         self.progress.set_error(Component::Process, Some(error));
     }
+
+    /// Sets or clears the reason why the host's producer cannot start. Rules do not count as evaluated meanwhile. A rule
+    /// for missing samples cannot report a producer that has never sent one.
+    pub fn set_producer_error(&self, error: Option<String>) {
+        self.progress.set_error(Component::Producer, error);
+    }
 }
 
 fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
