@@ -270,7 +270,8 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
             (b'}' | b']', false) => depth = depth.saturating_sub(1),
             (b'"', false) => {
                 is_in_string = true;
-                let rest = payload[at + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
+                let rest =
+                    payload[at + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
                 return rest.strip_prefix(b"\"")?.trim_ascii_start().strip_prefix(b":");
             }
             _ => {}

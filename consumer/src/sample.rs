@@ -118,7 +118,17 @@ impl Sample {
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
         let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default();
         let unit = unit.chars().take(UNIT_CHARS_MAX).collect();
-        Self { at_ms, late, waited: late, interval_ms, irregular: false, repeated: false, value, unit, fields }
+        Self {
+            at_ms,
+            late,
+            waited: late,
+            interval_ms,
+            irregular: false,
+            repeated: false,
+            value,
+            unit,
+            fields,
+        }
     }
 
     /// Returns a field. If no field has this exact name, each dot selects a nested field or an element of a list.

@@ -401,7 +401,10 @@ fn searches_for_wildcards_do_not_delay_other_clients() {
     flooding[0].0.set_nonblocking(true).expect("set");
     let mut received = [0; 4096];
     let length = flooding[0].0.read(&mut received).unwrap_or_default();
-    assert!(!received[..length].ends_with(b"found"), "the other client has waited for all searches");
+    assert!(
+        !received[..length].ends_with(b"found"),
+        "the other client has waited for all searches"
+    );
 }
 
 #[test]

@@ -237,7 +237,8 @@ impl Supervisor {
                 && self.services[n].stage == STAGE_PRODUCERS
                 && death.code().is_some()
             {
-                let error = format!("nothing measures this host, because {name} {death}: see the log");
+                let error =
+                    format!("nothing measures this host, because {name} {death}: see the log");
                 watchdog.set_producer_error(Some(error));
             }
             let wait = self.services[n].plan_restart(death, now_ms);
@@ -312,7 +313,9 @@ impl Supervisor {
             }
             Phase::Running => {
                 self.refresh_keys();
-                if self.of_stage(STAGE_PRODUCERS).all(|it| it.runs_for_ms(now_ms) >= STARTED_AFTER_MS)
+                if self
+                    .of_stage(STAGE_PRODUCERS)
+                    .all(|it| it.runs_for_ms(now_ms) >= STARTED_AFTER_MS)
                     && let Some((_, watchdog)) = &self.watchdog
                 {
                     watchdog.set_producer_error(None);

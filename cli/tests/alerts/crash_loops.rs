@@ -238,7 +238,9 @@ fn an_unhealthy_crash_loop_of_any_period_sends_at_most_three_notifications() {
 
 #[test]
 fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
-    for (period_s, is_removed_at_once) in [10, 30, 70, 240, 600].map(|s| [(s, true), (s, false)]).concat() {
+    for (period_s, is_removed_at_once) in
+        [10, 30, 70, 240, 600].map(|s| [(s, true), (s, false)]).concat()
+    {
         let (mut pipeline, half_ms) = (Pipeline::new(), period_s * SECOND / 2);
         while pipeline.at_ms < 30 * MINUTE {
             pipeline.run_stable(half_ms);
@@ -252,7 +254,11 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
         pipeline.run_stable(13 * MINUTE);
         let states: Vec<_> = pipeline.consumer.sent.iter().map(|(_, it)| state(it)).collect();
         let transcript = pipeline.consumer.transcript();
-        assert_eq!(states, ["firing", "resolved"], "{period_s} s, {is_removed_at_once}: {transcript}");
+        assert_eq!(
+            states,
+            ["firing", "resolved"],
+            "{period_s} s, {is_removed_at_once}: {transcript}"
+        );
     }
 }
 

@@ -313,7 +313,8 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
 fn long_actions_and_labels_do_not_reach_the_state() {
     let mut consumer = Harness::new("", 0);
     let long = "x".repeat(100_000);
-    let mute = json!({"action": "mute", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
+    let mute =
+        json!({"action": "mute", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
     consumer.record(0, "actions/alerts", mute.to_string().as_bytes());
     assert_eq!(consumer.engine.watching().mutes.len(), 0);
     let info = json!({"value": 1, "aklight.alert.cpu": "> 1", "aklight.alert.memory": long});

@@ -119,7 +119,8 @@ impl Context {
         if !self.errors.is_empty() {
             self.errors.remove(topic);
         }
-        if let Some(error) = sample.and_then(|sample| sample.word("error").or(sample.word("engine_error")))
+        if let Some(error) =
+            sample.and_then(|sample| sample.word("error").or(sample.word("engine_error")))
             && self.errors.len() < CONTAINERS_MAX
         {
             self.errors.insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());

@@ -47,7 +47,8 @@ impl Engine {
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or give the key that right and restart the consumer"
             )
         });
-        let errors = forbidden.chain(self.rejection.clone()).map(|text| RuleWarning::new(&text, true));
+        let errors =
+            forbidden.chain(self.rejection.clone()).map(|text| RuleWarning::new(&text, true));
         errors.chain(self.parts.book.warnings()).take(WARNINGS_MAX).collect()
     }
 

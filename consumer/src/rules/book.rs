@@ -186,8 +186,12 @@ impl Book {
     /// error message for each mistake in new labels.
     pub fn label(&mut self, labels: Labels, now_ms: u64) -> (Vec<Verdict>, Vec<String>) {
         let Labels { container, labels } = labels;
-        if labels.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>() > LABEL_BYTES_MAX {
-            let mistake = format!("container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes");
+        if labels.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>()
+            > LABEL_BYTES_MAX
+        {
+            let mistake = format!(
+                "container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes"
+            );
             return (Vec::new(), vec![mistake]);
         }
         let known = self.containers.get(&container);

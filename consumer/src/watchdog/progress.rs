@@ -71,7 +71,8 @@ impl Progress {
     /// Records that rules were evaluated, by this consumer or by the active one with the same id.
     pub(crate) fn mark_evaluated(&self) {
         let mut state = self.state();
-        let lacks_samples = |it: &Component| matches!(it, Component::Producer | Component::Partition);
+        let lacks_samples =
+            |it: &Component| matches!(it, Component::Producer | Component::Partition);
         if !state.errors.keys().any(lacks_samples) {
             state.evaluated_ms = Some(self.clock.monotonic_ms());
         }

@@ -50,10 +50,12 @@ impl Definition {
         let field = |(name, kind): &(String, String)| {
             // The parser of types is recursive, and another account may have written the definition.
             let step = |depth: &mut usize, letter| {
-                *depth = (*depth + usize::from(letter == '(')).saturating_sub((letter == ')').into());
+                *depth =
+                    (*depth + usize::from(letter == '(')).saturating_sub((letter == ')').into());
                 Some(*depth)
             };
-            let is_shallow = kind.chars().scan(0, step).all(|it| it <= super::limits::NESTED_TYPES_MAX);
+            let is_shallow =
+                kind.chars().scan(0, step).all(|it| it <= super::limits::NESTED_TYPES_MAX);
             anyhow::ensure!(is_shallow, "the type of the column {name} is nested too deeply");
             Ok(Field::new(name, kind.parse::<DataType>()?, true))
         };

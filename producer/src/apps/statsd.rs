@@ -201,13 +201,17 @@ impl Table {
             "g" => {
                 let cell = self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
                 for (text, value) in text.split(':').zip(values) {
-                    cell.value = value + if text.starts_with(['+', '-']) { cell.value } else { 0.0 };
+                    cell.value =
+                        value + if text.starts_with(['+', '-']) { cell.value } else { 0.0 };
                 }
                 Some(())
             }
-            "h" | "d" => {
-                add("_count", Kind::Summary, &tags, count).and(add("_sum", Kind::Summary, &tags, sum))
-            }
+            "h" | "d" => add("_count", Kind::Summary, &tags, count).and(add(
+                "_sum",
+                Kind::Summary,
+                &tags,
+                sum,
+            )),
             "ms" => {
                 add("_seconds_count", Kind::Histogram, &tags, count)?;
                 add("_seconds_sum", Kind::Histogram, &tags, sum / 1000.0)?;
@@ -308,7 +312,10 @@ mod tests {
     #[test]
     fn a_line_with_too_many_tags_is_refused() {
         let line = format!("x:1|ms|#{}", ":,".repeat(TAGS_MAX + 1));
-        assert_eq!(flushed(&mut Table::new("p".to_owned()), &line), ["statsd_refused_lines_total{} 1"]);
+        assert_eq!(
+            flushed(&mut Table::new("p".to_owned()), &line),
+            ["statsd_refused_lines_total{} 1"]
+        );
     }
 
     #[test]

@@ -10,9 +10,9 @@
 use std::sync::LazyLock;
 
 use aklight_auth::Rights;
-use aklight_common::text::shorten;
 use aklight_common::Pattern;
 use aklight_common::metrics::{Metric, VALUE, field, number};
+use aklight_common::text::shorten;
 use aklight_common::topic::unescape;
 use serde_json::Value;
 

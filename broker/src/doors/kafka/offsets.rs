@@ -123,7 +123,9 @@ pub(super) async fn fetch(
     let failure = state.as_ref().err().map(code::of_group);
     let state = state.unwrap_or_default();
     let permit = permit_for(client, state.as_deref()).await;
-    run(permit.as_ref(), || put_offsets(client, &offsets_in(state.as_deref()), topics, failure, out));
+    run(permit.as_ref(), || {
+        put_offsets(client, &offsets_in(state.as_deref()), topics, failure, out)
+    });
 }
 
 fn put_offsets(

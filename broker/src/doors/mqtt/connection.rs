@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use aklight_auth::CountedConnection;
 use aklight_store::reading::SUBSCRIPTIONS_MAX;
-use aklight_store::{run_blocking, Access, StoreError};
+use aklight_store::{Access, StoreError, run_blocking};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};

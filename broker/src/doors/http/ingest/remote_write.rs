@@ -106,7 +106,11 @@ fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
         let mut names: Vec<_> = labels.iter().map(|label| &label.name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            batch.refusals.add("two labels have the same name", name, points.iter().map(|it| it.number));
+            batch.refusals.add(
+                "two labels have the same name",
+                name,
+                points.iter().map(|it| it.number),
+            );
         } else if !points.is_empty() {
             let labels =
                 labels.iter().filter(|it| it.name != NAME).map(|it| (&*it.name, &*it.value));
