@@ -303,7 +303,8 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let rules = dir.path().join("own.toml");
     let mut built_in = include_str!("../../config/rules.toml").split("[[rule]]");
     let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
-    std::fs::write(&rules, format!("[[rule]]{}", rule.replace("for = ", "#"))).expect("written");
+    std::fs::write(&rules, format!("[[rule]]{}", rule.replace("\nfor = ", "\n#")))
+        .expect("written");
     let port = free_ports(3);
     let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
     command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);

@@ -392,12 +392,12 @@ fn searches_for_wildcards_do_not_delay_other_clients() {
     other.send(&(0..9000).flat_map(|n| publish(0, &format!("{n}/x"), "x")).collect::<Vec<_>>());
     other.publish(0, "z/last", "found");
     // The filters are searched in the order of their names, and only the last one matches.
-    let filters = (0..99).map(|n| format!("$last/+/{n}")).chain(["$last/z/+".to_owned()]);
+    let filters = (0..30).map(|n| format!("$last/+/{n}")).chain(["$last/z/+".to_owned()]);
     let requests: Vec<_> = filters.flat_map(|filter| subscribe(&filter, 0)).collect();
     let mut flooding = [(); 8].map(|()| Mqtt::connect(site.mqtt, Hello::default()));
     flooding.iter_mut().for_each(|client| client.send(&requests));
     assert_eq!(flooding[0].next()[0], SUBACK);
-    (0..30).for_each(|_| other.publish(0, "b", "x"));
+    (0..60).for_each(|_| assert_eq!(other.ask(&[PINGREQ, 0]), [PINGRESP, 0]));
     flooding[0].0.set_nonblocking(true).expect("set");
     let mut received = [0; 4096];
     let length = flooding[0].0.read(&mut received).unwrap_or_default();

@@ -307,6 +307,8 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.watching().rule_warnings;
     assert!(matches!(&warnings[..], [it] if it.error && it.text.contains("rule r was not added")));
+    let consumer = Harness::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
+    assert!(consumer.engine.watching().rule_warnings[0].text.contains("notifies nobody"));
 }
 
 #[test]

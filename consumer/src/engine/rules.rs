@@ -9,7 +9,7 @@ use super::Engine;
 use crate::alerts::Action;
 use crate::rules::added::{ADDED_MAX, Added};
 use crate::rules::book::warnings::{RuleWarning, WARNINGS_MAX};
-use crate::rules::{Rule, Rules};
+use crate::rules::{Channel, Rule, Rules};
 
 /// Whether the rules have changed since the consumer subscribed. New rules may need additional topics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +47,17 @@ impl Engine {
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or give the key that right and restart the consumer"
             )
         });
-        let errors =
-            forbidden.chain(self.rejection.clone()).map(|text| RuleWarning::new(&text, true));
+        let channels =
+            self.parts.outlets.iter().map(|outlet| outlet.channel).chain([Channel::Console]);
+        let silent =
+            self.rules().iter().filter(|rule| !channels.clone().any(|it| rule.notifies(it)));
+        let silent = silent.map(|rule| {
+            format!("rule {} notifies nobody: set up a channel of its 'notify'", rule.name)
+        });
+        let errors = forbidden
+            .chain(silent)
+            .chain(self.rejection.clone())
+            .map(|text| RuleWarning::new(&text, true));
         errors.chain(self.parts.book.warnings()).take(WARNINGS_MAX).collect()
     }
 
