@@ -88,7 +88,7 @@ impl Sample {
         let has_flag = |name| is_series && sample.flag(name) == Some(true);
         let is_rare = |ms| is_series && ms > REGULAR_INTERVAL_MS_MAX;
         (sample.irregular, sample.repeated) = (
-            has_flag(series::INTERVAL_ASSUMED) || interval_ms.is_none_or(is_rare),
+            has_flag(series::INTERVAL_ASSUMED) || interval_ms.map_or(!is_series, is_rare),
             has_flag(series::REPEATED),
         );
         Ok(sample)

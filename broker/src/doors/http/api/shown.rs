@@ -177,6 +177,9 @@ fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
     match value {
         // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but
         // it would end a server-sent event.
+        Some(_) if memchr::memchr2(b'\n', b'\r', payload).is_none() => {
+            out.extend_from_slice(payload)
+        }
         Some(_) => out.extend(payload.iter().filter(|byte| !matches!(byte, b'\n' | b'\r'))),
         None => put_json(out, &Value::from(String::from_utf8_lossy(payload))),
     }
@@ -212,9 +215,9 @@ mod tests {
     fn any_payload_is_shown_in_one_line_of_json() {
         let begin = r#"{"topic":"a/\"b","time":7,"payload":"#;
         for (payload, expect) in [
-            (&br#"{"value":1.50}"#[..], r#"{"value":1.5}"#),
+            (&br#"{"value":1.50}"#[..], r#"{"value":1.50}"#),
             (b"{\r\n\"value\":1}", r#"{"value":1}"#),
-            (br#"{"a":1,"a":2}"#, r#"{"a":2}"#),
+            (b"123456789012345678901234", "123456789012345678901234"),
             (b"12.5", "12.5"),
             (b"<b>plain</b>", r#""<b>plain</b>""#),
             (b"{\"broken", r#""{\"broken""#),
