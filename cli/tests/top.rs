@@ -138,7 +138,8 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     let mut terminal = top(&broker);
     let text = terminal.wait_for(&["db", "api", "49.9", "12.5", "▲1", "Containers 2"]);
     assert!(line_of(&text, "49.9") < line_of(&text, "12.5"), "{text}");
-    assert!(terminal.screen().taken && terminal.screen().hidden);
+    // The cursor is hidden at the end of the first frame.
+    wait_until("the screen is taken", || terminal.screen().taken && terminal.screen().hidden);
 
     terminal.press("r");
     wait_until("the order is reversed", || {
