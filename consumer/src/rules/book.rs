@@ -12,6 +12,7 @@
 //! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
 mod brokers;
+mod containers;
 mod inhibition;
 mod removal;
 mod stopped;
@@ -38,15 +39,10 @@ pub const TOPICS_MAX: usize = 100_000;
 /// topics for each container.
 pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
-/// The maximum size of the labels of one container. The producer sends no more. Source: MONITORING.md.
-const LABEL_BYTES_MAX: usize = 2_400;
-
 /// The prefixes of the topics that consumers and people write to. Rules do not judge these topics,
 /// because an alert about an alert would cause an endless chain of alerts.
 const OWN_TOPICS: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
-/// When a container is renamed, the alerts under its old name end with this reason.
-const RENAMED: &str = "the container was renamed";
 /// The reason why an alert ends when its machine is removed.
 const FORGOTTEN: &str = "the machine was forgotten";
 /// The reason that is reported when an alert about a silent consumer ends because a user removed that consumer.
@@ -182,51 +178,6 @@ impl Book {
         verdicts
     }
 
-    /// Sets the labels of a container. Returns two lists: the alerts that end because of the change, and an
-    /// error message for each mistake in new labels.
-    pub fn label(&mut self, labels: Labels, now_ms: u64) -> (Vec<Verdict>, Vec<String>) {
-        let Labels { container, labels } = labels;
-        if labels.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>()
-            > LABEL_BYTES_MAX
-        {
-            let mistake = format!(
-                "container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes"
-            );
-            return (Vec::new(), vec![mistake]);
-        }
-        let known = self.containers.get(&container);
-        let same = known.map_or(labels.is_empty(), |known| known.labels == labels);
-        if same || (known.is_none() && self.containers.len() >= CONTAINERS_MAX) {
-            return (Vec::new(), Vec::new());
-        }
-        let mut read = labels::read(&container, &labels);
-        let mistakes = std::mem::take(&mut read.mistakes);
-        let rules = std::mem::take(&mut read.rules).into_iter().map(Arc::new).collect();
-        if labels.is_empty() {
-            self.containers.remove(&container);
-        } else {
-            self.containers.insert(container.clone(), Known { labels, rules, read });
-        }
-        let topics = self.topics_of(&container);
-        let mut verdicts = Vec::new();
-        for topic in topics {
-            let fresh = self.fresh(&topic);
-            let Some(states) = self.topics.get_mut(&topic) else { continue };
-            let before = std::mem::replace(states, fresh);
-            hear(states, heard(&before));
-            for (rule, state) in before {
-                match states.iter_mut().find(|(kept, _)| kept.name == rule.name) {
-                    Some((_, kept)) => *kept = state,
-                    None => {
-                        let change = end_unheard(&state, RULE_GONE, now_ms);
-                        verdicts.extend(change.map(|change| verdict(&rule, &topic, change)));
-                    }
-                }
-            }
-        }
-        (verdicts, mistakes)
-    }
-
     /// Removes a machine that people no longer want to watch, with its containers and all their states. Returns the
     /// alerts that end because of that.
     pub fn forget_machine(&mut self, producer: &str, now_ms: u64) -> Vec<Verdict> {
@@ -262,32 +213,6 @@ impl Book {
             for (rule, state) in self.topics.remove(topic).into_iter().flatten() {
                 let change = end(&state, reason, now_ms);
                 verdicts.extend(change.map(|change| verdict(&rule, topic, change)));
-            }
-        }
-        verdicts
-    }
-
-    /// Renames a container, and moves its labels and alert states to the new name. Pending and firing alerts are also
-    /// recorded as ended under the old name, without notifying anybody. Returns these changes.
-    pub fn rename(&mut self, from: &Container, to: &Container, now_ms: u64) -> Vec<Verdict> {
-        if let Some(known) = self.containers.remove(from) {
-            self.label(Labels { container: to.clone(), labels: known.labels }, now_ms);
-        }
-        let mut verdicts = Vec::new();
-        for topic in self.topics_of(from) {
-            let states = self.topics.remove(&topic).unwrap_or_default();
-            let Some(renamed) = from.renamed(&topic, to) else { continue };
-            self.topics.insert(renamed.clone(), self.fresh(&renamed));
-            for (rule, state) in states {
-                let change = match self.state_mut(&rule.name, &renamed) {
-                    Some(kept) => {
-                        let change = end_unheard(&state, RENAMED, now_ms);
-                        *kept = state;
-                        change
-                    }
-                    None => end_unheard(&state, RULE_GONE, now_ms),
-                };
-                verdicts.extend(change.map(|change| verdict(&rule, &topic, change)));
             }
         }
         verdicts
