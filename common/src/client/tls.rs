@@ -97,6 +97,6 @@ pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
         ) => "the broker's certificate is not from a trusted authority: is --ca or the secret that of another cluster?"
             .to_owned(),
         error @ rustls::Error::InvalidCertificate(_) => error.to_string(),
-        error => format!("TLS failed ({error}): does the broker have a secret or a certificate?"),
+        error => format!("TLS failed ({error}): is the broker still starting, or does it have no secret or certificate?"),
     })
 }
