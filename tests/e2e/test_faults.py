@@ -5,6 +5,7 @@ device, strace and iptables. With `pytest -s`, it prints every fault and every n
 """
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -59,8 +60,10 @@ def notifications(disk, server, receiver, compose):
         "AKLIGHT_DISK_INCLUDE=/",
     ]
     (server.directory / "deploy/.env").write_text("\n".join(settings))
-    run("docker", "volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={disk}", "aklight-data")
-    server.run(f"{compose} -f deploy/single.yml up -d --build", timeout=900)
+    options = {"type": "none", "o": "bind", "device": str(disk)}
+    volumes = {"data": {"name": "aklight-data", "driver_opts": options}}
+    (server.directory / "deploy/disk.yml").write_text(json.dumps({"volumes": volumes}))
+    server.run(f"{compose} -f deploy/single.yml -f deploy/disk.yml up -d --build", timeout=900)
     wait_for(lambda: receiver.texts("/heartbeat"))
     yield lambda: receiver.texts("/faults")
     for request in receiver.requests:
