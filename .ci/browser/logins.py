@@ -83,7 +83,7 @@ def creates_accounts(tab, broker, picture):
     submit(tab, "user", username="bob", rights=f"read metrics/shop/#, {NASTY}")
     link = shows(tab, "a user without a password gets a link", SECRET.format("users"))
     shows(tab, "markup in a right is shown as text", f"{row('users', 'bob')}.innerText.includes('{NASTY}') && !document.querySelector('main img')")
-    submit(tab, "key", key="web")
+    submit(tab, "key", key="web", rights="producer")
     key = shows(tab, "a new key is shown", SECRET.format("keys"))
     tab.click("[data-list='auth/keys'] .secret button")
     shows(tab, "it can be copied", f"{TEXT}.includes('Copied') && !!{row('keys', 'web')}")
