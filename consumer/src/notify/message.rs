@@ -119,7 +119,9 @@ pub fn title(notice: &Notice) -> String {
     };
     let begin = format!("{state} ({severity}): {count}");
     let room = TITLE_CHARS_MAX.saturating_sub(begin.chars().count() + over.len());
-    let about = fit(&chat(&one_line(&about)), ", ", room, Count::Characters);
+    // The commas of a single alert divide a sentence, not a list, so its parts are not counted.
+    let separator = if alerts.len() == 1 { "\n" } else { ", " };
+    let about = fit(&chat(&one_line(&about)), separator, room, Count::Characters);
     shorten(&format!("{begin}{about}{over}"), TITLE_CHARS_MAX, |_| 1).into_owned()
 }
 
@@ -288,6 +290,8 @@ pub(crate) mod tests {
     fn alerts_of_one_message_share_a_title_and_fit_into_it() {
         let mut notice = Notice::new(7, Destination::Console, alert(Kind::Fired));
         assert_eq!(title(&notice), "FIRING (critical): web: CPU use is 93.1 %, limit > 80");
+        let long = Alert { said: "a cause, ".repeat(50), ..alert(Kind::Fired) };
+        assert!(!title(&Notice::new(7, Destination::Console, long)).contains(" more"));
         notice.more = vec![
             Alert {
                 topic: "metrics/docker/db/cpu".to_owned(),
