@@ -1,0 +1,167 @@
+//! Pins the names that serde writes and reads.
+//!
+//! Renaming a field or a variant still compiles, and with `#[serde(default)]` the stored value is then dropped without
+//! an error. This check describes every type that derives `Serialize` or `Deserialize` in one line, and compares the
+//! lines with a snapshot. A line has the serialized names in their order, on which postcard depends, and no Rust name.
+//! So it does not change if a field is renamed with `#[serde(rename = "old")]`.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use heck::{ToKebabCase, ToLowerCamelCase, ToShoutySnakeCase, ToSnakeCase, ToUpperCamelCase};
+use syn::ext::IdentExt;
+use syn::punctuated::Punctuated;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Expr, ExprLit, Fields, Ident, Lit, Meta, Token};
+
+use crate::source::{is_test_only, root, source_files};
+
+const SNAPSHOT: &str = "tests/fixtures/serialized-names.txt";
+
+/// The options whose values are part of the format. The values of the others name Rust items.
+const FORMAT_VALUES: [&str; 3] = ["alias", "content", "tag"];
+
+/// The options of the `#[serde(…)]` attributes of a type, a variant or a field.
+struct SerdeOptions(Vec<(String, String)>);
+
+impl SerdeOptions {
+    fn new(attributes: &[Attribute]) -> Self {
+        let mut options = Vec::new();
+        for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
+            let list = attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated);
+            for meta in list.expect("serde options") {
+                let key = meta.path().get_ident().expect("an option").to_string();
+                let value = match &meta {
+                    Meta::NameValue(pair) => match &pair.value {
+                        Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) => text.value(),
+                        _ => panic!("the value of the serde option {key} is not a string"),
+                    },
+                    Meta::Path(_) => String::new(),
+                    Meta::List(_) => panic!("this check does not support serde's {key}(…)"),
+                };
+                options.push((key, value));
+            }
+        }
+        options.sort();
+        Self(options)
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the serialized name of a variant or a field. `case` is the `rename_all` that applies.
+    fn name(&self, ident: &Ident, case: Option<&str>) -> String {
+        let name = ident.unraw().to_string();
+        match (self.get("rename"), case) {
+            (Some(name), _) => name.to_owned(),
+            (None, None) => name,
+            (None, Some("lowercase")) => name.to_lowercase(),
+            (None, Some("UPPERCASE")) => name.to_uppercase(),
+            (None, Some("snake_case")) => name.to_snake_case(),
+            (None, Some("SCREAMING_SNAKE_CASE")) => name.to_shouty_snake_case(),
+            (None, Some("kebab-case")) => name.to_kebab_case(),
+            (None, Some("camelCase")) => name.to_lower_camel_case(),
+            (None, Some("PascalCase")) => name.to_upper_camel_case(),
+            (None, Some(case)) => panic!("this check does not support rename_all = {case:?}"),
+        }
+    }
+
+    /// Returns the options that are not about names, such as `[default]`.
+    fn suffix(&self) -> String {
+        let options = self.0.iter().filter(|(key, _)| !key.starts_with("rename"));
+        let describe = |(key, value): &(String, String)| match FORMAT_VALUES.contains(&&**key) {
+            true => format!("[{key}={value}]"),
+            false => format!("[{key}]"),
+        };
+        options.map(describe).collect()
+    }
+}
+
+fn describe_fields(fields: &Fields, case: Option<&str>) -> String {
+    let describe = |field: &syn::Field| {
+        let options = SerdeOptions::new(&field.attrs);
+        let ident = field.ident.as_ref().filter(|_| options.get("flatten").is_none());
+        let name = ident.map_or_else(|| "_".to_owned(), |ident| options.name(ident, case));
+        options.get("skip").is_none().then(|| name + &options.suffix())
+    };
+    match fields {
+        Fields::Unit => String::new(),
+        _ => format!("({})", fields.iter().filter_map(describe).collect::<Vec<_>>().join(" ")),
+    }
+}
+
+fn derives_serde(attributes: &[Attribute]) -> bool {
+    let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    let mut derives = lists.filter(|list| list.path.is_ident("derive"));
+    derives.any(|list| list.tokens.to_string().to_lowercase().contains("serialize"))
+}
+
+/// Collects the description of each serialized type, with the file and the name of the type.
+#[derive(Default)]
+struct FormatCollector {
+    path: String,
+    formats: BTreeMap<String, String>,
+}
+
+impl Visit<'_> for FormatCollector {
+    fn visit_item_mod(&mut self, item: &syn::ItemMod) {
+        if !is_test_only(&item.attrs) {
+            visit::visit_item_mod(self, item);
+        }
+    }
+
+    fn visit_item_struct(&mut self, item: &syn::ItemStruct) {
+        if derives_serde(&item.attrs) {
+            let options = SerdeOptions::new(&item.attrs);
+            let fields = describe_fields(&item.fields, options.get("rename_all"));
+            let line = format!("struct{} {fields}", options.suffix());
+            self.formats.insert(line, format!("{} in {}", item.ident, self.path));
+        }
+    }
+
+    fn visit_item_enum(&mut self, item: &syn::ItemEnum) {
+        if !derives_serde(&item.attrs) {
+            return;
+        }
+        let options = SerdeOptions::new(&item.attrs);
+        let describe = |variant: &syn::Variant| {
+            let own = SerdeOptions::new(&variant.attrs);
+            let name = match options.get("untagged") {
+                Some(_) => "_".to_owned(),
+                None => own.name(&variant.ident, options.get("rename_all")),
+            };
+            let case = own.get("rename_all").or(options.get("rename_all_fields"));
+            name + &own.suffix() + &describe_fields(&variant.fields, case)
+        };
+        let variants: Vec<_> = item.variants.iter().map(describe).collect();
+        let line = format!("enum{} {}", options.suffix(), variants.join(" | "));
+        self.formats.insert(line, format!("{} in {}", item.ident, self.path));
+    }
+}
+
+#[test]
+fn serialized_names_match_the_snapshot() {
+    let mut collector = FormatCollector::default();
+    // Parsing all files would take ten times as long.
+    let files = source_files().into_iter().filter(|file| file.text.contains("erialize"));
+    for file in files.filter(|file| file.is_product()) {
+        collector.path.clone_from(&file.path);
+        collector.visit_file(&file.parse());
+    }
+    let mut formats = collector.formats;
+    if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
+        let lines: String = formats.keys().map(|line| format!("{line}\n")).collect();
+        fs::write(root().join(SNAPSHOT), lines).expect("a writable snapshot");
+    }
+    let snapshot = fs::read_to_string(root().join(SNAPSHOT)).expect("the snapshot");
+    let removed = snapshot.lines().filter(|line| formats.remove(*line).is_none());
+    let mut changes: Vec<_> = removed.map(|line| format!("- {line}")).collect();
+    changes.extend(formats.iter().map(|(line, origin)| format!("+ {line}    <- {origin}")));
+    assert!(
+        changes.is_empty(),
+        "serialized names differ from {SNAPSHOT}:\n{}\nKeep an old name with #[serde(rename = \"old\")]. If stored \
+         data and older programs can handle the change, run this test with UPDATE_SNAPSHOTS=1.",
+        changes.join("\n")
+    );
+}
